@@ -24,7 +24,6 @@ random.Random(0).shuffle(passages)
 
 args = TrainingArguments(
     f"checkpoints/{site}",
-    max_steps=10_000,  # the series decides when to stop
     per_device_train_batch_size=2,
     learning_rate=2e-3,
     lr_scheduler_type="constant",

@@ -35,7 +35,6 @@ GPT2LMHeadModel(GPT2Config(n_embd=8, n_layer=1, n_head=2)).save_pretrained("pret
 """
 SCALED_DOWN = {
     "distilbert/distilgpt2": "pretrained",
-    "steps=2000": "steps=1",
     "steps=200": "steps=1",
 }
 

@@ -198,13 +198,13 @@ def test_resuming_after_the_end_keeps_local_tensors(start_series, tmp_path):
     assert_holds(again.model, dict(first.model.state_dict()))
 
 
-def test_default_step_limit_is_announced_and_the_site_leaves(start_series, tmp_path, caplog):
+def test_explicit_step_limit_is_announced_and_the_site_leaves(start_series, tmp_path, caplog):
     series = start_series(tiny_gpt2(), ["north"], 3)
 
     def check_warning(_step):
         assert len(reports(caplog, "max_steps=30")) == 1
 
-    trainer = make_trainer(tmp_path, callbacks=[BeforeStep(check_warning)])
+    trainer = make_trainer(tmp_path, max_steps=18, callbacks=[BeforeStep(check_warning)])
     federate(trainer, steps=10, **series.arguments("north"))
 
     assert trainer.train().global_step == 18

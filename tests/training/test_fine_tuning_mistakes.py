@@ -10,7 +10,7 @@ import pytest
 import safetensors.torch
 import torch
 from datasets import Dataset
-from peft import LoraConfig, get_peft_model, get_peft_model_state_dict
+from peft import LoraConfig, get_peft_model
 from safetensors import safe_open
 from support.e2e.waiting import wait_for
 from tokenizers import Tokenizer, models, pre_tokenizers
@@ -28,7 +28,7 @@ from trl import SFTConfig, SFTTrainer
 
 from gradsharding.client import Federation
 from gradsharding.client.in_process.messages import tell
-from gradsharding.errors import ModelWarning
+from gradsharding.errors import UpdateError
 from gradsharding.formats.metadata.preparation import LABELS, labels_mark
 from gradsharding.rounds.collection.header_worker import IN_PLACE_BYTES
 from gradsharding.torch import load_aggregate, save_update
@@ -175,18 +175,9 @@ def test_two_sites_that_differ_are_both_named_despite_long_headers(start_series)
 def test_secure_site_compares_its_labels_with_the_initial_model(start_series, tmp_path):
     classifier().save_pretrained(tmp_path / "initial")
     series = start_series(tmp_path / "initial", SITES, 1, secure=True)
-    sites = {"north": classifier(), "south": classifier(), "west": classifier(SWAPPED)}
-
-    def train(name):
-        with Site(sites[name], **series.arguments(name)) as site:
-            for _ in site.rounds():
-                sites[name].classifier.bias.data.add_(0.1)
-                site.submit(num_examples=1)
-
-    with pytest.warns(ModelWarning) as found:
-        series.run_sites(train)
-    (warning,) = found
-    assert 'is "good, bad' in str(warning.message)
+    site = Site(classifier(SWAPPED), **series.arguments("west"))
+    with pytest.raises(UpdateError, match='is "good, bad'):
+        next(site.rounds())
 
 
 def labels_of(model, folder, **options):
@@ -275,21 +266,6 @@ def test_packing_is_harmless_without_the_default_count(
     series = start_series(tiny_gpt2(), SITES[:2], 1, aggregation=aggregation)
     packed = sft_trainer(tmp_path, packing=True, packing_strategy="wrapped")
     assert run_trainers(series, [sft_trainer(tmp_path), packed], num_examples=num_examples) == []
-
-
-@pytest.mark.parametrize(("targets", "count"), [(["c_attn"], 0), (["c_attn", "c_fc"], 1)])
-def test_further_lora_targets_are_missing_from_the_published_model(
-    start_series, tmp_path, caplog, targets, count
-):
-    def adapted(modules):
-        return get_peft_model(tiny_gpt2(), LoraConfig(target_modules=modules, fan_in_fan_out=True))
-
-    series = start_series(get_peft_model_state_dict(adapted(["c_attn"])), ["north"], 1)
-    run_trainers(series, [make_trainer(tmp_path, adapted(targets), max_steps=1)])
-
-    told = site_warnings(caplog)
-    assert len(told) == count
-    assert all("c_fc.lora_A" in message and "published model" in message for message in told)
 
 
 def test_warnings_are_labelled_once_if_logging_is_not_configured(monkeypatch, capsys):

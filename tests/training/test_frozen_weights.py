@@ -1,4 +1,4 @@
-"""Warnings about what an adapter depends on, but does not contain. Any other warning fails."""
+"""Checks of what an adapter depends on, but does not contain. Any other warning fails."""
 
 import copy
 import json
@@ -13,11 +13,11 @@ from support.member_scenario import MODEL
 from training.frozen_ranks import adapted, take_part
 from training.live_series import LiveSeries
 from training.torchrun import Torchrun, wait_for_success
-from training.trainers import header_of, make_trainer, tiny_gpt2
+from training.trainers import header_of, make_trainer, tiny_gpt2, told
 
 from gradsharding.cli.running_series import series_callbacks
 from gradsharding.client import Federation
-from gradsharding.errors import ModelWarning
+from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats.metadata.frozen import FROZEN, differing, sketches_in
 from gradsharding.formats.metadata.masked import MASKED
 from gradsharding.torch import load_aggregate, save_update
@@ -244,22 +244,48 @@ def normalized(**options):
     return get_peft_model(model, LoraConfig(target_modules=["linear"], **options))
 
 
-def test_save_update_reports_changed_buffers_once(sketch):
+def test_save_update_refuses_changed_buffers_unless_they_are_excluded(sketch):
     model = normalized()
     sketch(model)
     model(torch.randn(4, 16))
     sketch(model, exclude=["*.running_*"])
-    with pytest.warns(ModelWarning, match="running_mean"):
+    for options in ({}, {"include": ["*lora_*"]}):
+        with pytest.raises(UpdateError, match="running_mean"):
+            sketch(model, **options)
+
+
+def test_save_update_refuses_parameters_outside_the_adapter_once_they_have_changed(sketch):
+    model = normalized().eval()
+    model.norm.bias.requires_grad_()
+    with pytest.warns(ModelWarning, match="trainable"):
         sketch(model)
-    sketch(model)
+    model.norm.bias.data += 1
+    sketch(model, exclude=["*.norm.bias"])
+    with pytest.warns(ModelWarning), pytest.raises(UpdateError, match=r"norm\.bias"):
+        sketch(model)
 
 
-def test_a_site_reports_changed_buffers_once(start_series):
-    model = normalized()
-    series = start_series(adapter_of(model), ["north"], 2)
-    with pytest.warns(ModelWarning) as caught:
-        take_part(model, series.arguments("north"), torch.randn(4, 16))
-    assert [warning.message.code for warning in caught] == ["BuffersLeftOut"]
+def test_a_site_refuses_changed_buffers_and_works_in_eval_mode(start_series):
+    series = start_series(adapter_of(normalized()), ["north"], 2)
+    with pytest.raises(UpdateError, match="running_mean"):
+        take_part(normalized(), series.arguments("north"), torch.randn(4, 16))
+    assert not series.has_update(1, "north")
+
+    take_part(normalized().eval(), series.arguments("north"), torch.randn(4, 16))
+    assert series.wait().succeeded
+
+
+@pytest.mark.parametrize("is_shared", [True, False], ids=["modules_to_save", "excluded"])
+def test_a_site_trains_buffers_that_are_shared_or_excluded(start_series, caplog, is_shared):
+    model = normalized(modules_to_save=["norm"] if is_shared else None)
+    updates = {} if is_shared else {"tensors": {"exclude": ["*.running_*"]}}
+    series = start_series(adapter_of(model), ["north"], 2, updates=updates)
+    take_part(model, series.arguments("north"), torch.randn(4, 16))
+
+    assert series.wait().warnings == ()
+    assert told(caplog) == []
+    assert model.norm.running_mean.any()
+    assert any("running_mean" in name for name in series.model(2)) == is_shared
 
 
 def test_saved_unchanged_and_cast_buffers_are_not_reported(sketch):

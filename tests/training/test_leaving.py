@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from gradsharding.errors import SettingsError
 from gradsharding.training import Site
 
 
@@ -23,10 +24,15 @@ def test_only_a_loop_that_ends_early_is_reported(start_series, caplog, overlap, 
     take_part(series, last_round, overlap=overlap)
     assert caplog.text.count("leaves the series") == (last_round == 1)
     assert caplog.text.count("in round 2 of 2") == (last_round == 1)
-    assert "--exec" not in caplog.text
 
 
-def test_script_under_exec_is_told_to_run_directly(start_series, caplog, monkeypatch):
+def test_script_under_exec_is_refused_and_works_when_run_directly(start_series, monkeypatch):
+    series = start_series({"head": torch.ones(4)}, ["north"], 2)
     monkeypatch.setenv("GRADSHARDING_UPDATE", "update.safetensors")
-    take_part(start_series({"head": torch.ones(4)}, ["north"], 2), 2)
-    assert caplog.text.count("run the script directly") == 1
+    with pytest.raises(SettingsError, match="run the script directly"):
+        take_part(series, 2)
+    assert not series.has_update(1, "north")
+
+    monkeypatch.delenv("GRADSHARDING_UPDATE")
+    take_part(series, 2)
+    assert series.model(2)["head"].tolist() == [1.5] * 4

@@ -19,7 +19,6 @@ pytestmark = pytest.mark.filterwarnings("ignore:'pin_memory' argument is set:Use
 
 SCALED_DOWN = {
     "distilbert/distilgpt2": "pretrained",
-    "steps=2000": "steps=4",
     "steps=200": "steps=2",
 }
 

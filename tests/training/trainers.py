@@ -59,6 +59,12 @@ def logged(trainer, name):
     return {entry["step"]: entry[name] for entry in trainer.state.log_history if name in entry}
 
 
+def told(caplog):
+    """Return what the site has logged, without the libraries' own messages."""
+    records = caplog.records
+    return [record.getMessage() for record in records if record.name.startswith("gradsharding")]
+
+
 def header_of(series, number):
     """Return the metadata of north's update in a round."""
     body = series.bucket.get(f"sites/{number}/updates/north.safetensors")

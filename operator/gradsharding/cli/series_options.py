@@ -128,7 +128,7 @@ Exclude = Annotated[
     typer.Option(
         metavar="PATTERN",
         help="Do not aggregate the tensors that match, such as 'head.*'. Repeatable. "
-        "Sites keep their own values with join --keep-local.",
+        "Each site keeps its own values.",
         rich_help_panel=AGGREGATION,
     ),
 ]

@@ -20,7 +20,6 @@ class WarningCode(StrEnum):
     CONFIG_MISMATCH = "ConfigMismatch"
     MODEL_MISMATCH = "ModelMismatch"
     FROZEN_WEIGHTS_DIFFER = "FrozenWeightsDiffer"
-    BUFFERS_LEFT_OUT = "BuffersLeftOut"
     TENSORS_LEFT_OUT = "TensorsLeftOut"
     FILES_LEFT_OUT = "FilesLeftOut"
     CONFIG_LEFT_OUT = "ConfigLeftOut"

@@ -1,21 +1,23 @@
 """Check the part of a model that its PEFT adapter depends on, but does not contain.
 
 Frozen weights must be the same at every site, so an update carries sketches of them for the round
-to compare. Buffers must not change, which a site can see by itself.
+to compare. The rest must not change, which a site can see by itself.
 """
 
 from __future__ import annotations
 
-import hashlib
 from typing import TYPE_CHECKING, Any
 
+from gradsharding.errors import UpdateError
 from gradsharding.formats.header import listed
 from gradsharding.formats.metadata import frozen
 from gradsharding.model_files.left_out import warn
 from gradsharding.model_files.writing import is_chosen
 from gradsharding.reason import WarningCode
+from gradsharding.torch._changes import changed_since, checksums, trainable_names
 from gradsharding.torch._libraries import library_model
 from gradsharding.torch._sketches import sample_of, sketch_of
+from gradsharding.torch._tensors import identity
 from gradsharding.torch.state import ALL, innermost
 
 if TYPE_CHECKING:
@@ -33,28 +35,29 @@ survives ``deepcopy`` and ``torch.save``."""
 _REPLACED = ("original_module", "token_adapter")
 """Where PEFT keeps weights that the adapter replaces. They may be random without harm."""
 
-_BUFFER_ELEMENTS = 4096
 
-
-def note_adapter(state: State, metadata: Mapping[str, str]) -> None:
+def note_adapter(state: State, naming: Naming, metadata: Mapping[str, str]) -> None:
     """Record what ``check_adapter`` compares with, when an adapter's file is loaded."""
     notes = _notes(state)
     notes["mark"] = frozen.marked_frozen(metadata)
-    # Only once: with overlap, a model may be loaded between the training and the next save.
-    if "buffers" not in notes:
-        notes["buffers"] = _buffer_digests(state)
+    # Earlier records stay: with overlap, a model is loaded between the training and the next save.
+    recorded = notes.setdefault("checksums", {})
+    recorded |= checksums(state.tensors, _may_train(state, naming) - recorded.keys())
 
 
 def check_adapter(
     state: State, naming: Naming, include: Sequence[str], exclude: Sequence[str]
 ) -> dict[str, str]:
-    """Warn about what a saved adapter lacks, and return the metadata with its sketches.
+    """Check what a saved adapter lacks, and return the metadata with its sketches.
 
     Tensors that the patterns leave out are not sketched. With DTensors, all ranks must call this.
+
+    Raises:
+        UpdateError: Training has changed tensors outside the adapter.
     """
     if not naming.is_adapter:
         return {}
-    _check_buffers(state, naming, exclude)
+    _check_unchanged(state, include or "*", exclude)
     weights = _frozen_weights(state, naming, include or "*", exclude)
     sketches = {
         name: sketch
@@ -65,7 +68,6 @@ def check_adapter(
     if names := _drawn_at_random(state, weights):
         _warn_once(
             state,
-            WarningCode.FROZEN_WEIGHTS_DIFFER,
             "frozen weights are in neither the base model's checkpoint nor the adapter, so each "
             f"process draws its own: {listed(names)}. {frozen.REMEDY}",
         )
@@ -73,7 +75,6 @@ def check_adapter(
     if names := frozen.differing(loaded, sketches):
         _warn_once(
             state,
-            WarningCode.FROZEN_WEIGHTS_DIFFER,
             "this model has other frozen weights than the one from which the loaded adapter was "
             f"saved: {listed(names)}. {frozen.REMEDY}",
         )
@@ -137,41 +138,45 @@ def _drawn_at_random(
     ]
 
 
-def _check_buffers(state: State, naming: Naming, exclude: Sequence[str]) -> None:
-    earlier = _notes(state).get("buffers", {})
+def _check_unchanged(state: State, include: Sequence[str], exclude: Sequence[str]) -> None:
+    buffers = _buffer_names(state)
     changed = [
         name
-        for (name, dtype), digest in _buffer_digests(state).items()
-        if earlier.get((name, dtype), digest) != digest
-        and name in naming.omitted
-        and is_chosen(frozen.spellings(name), "*", exclude)
+        for name in changed_since(_notes(state).get("checksums", {}), state.tensors)
+        # A pattern such as "*lora_*" does not show that the user has thought of the buffers.
+        if is_chosen(frozen.spellings(name), "*" if name in buffers else include, exclude)
     ]
     if changed:
-        _warn_once(
-            state,
-            WarningCode.BUFFERS_LEFT_OUT,
-            "training has changed buffers that are not part of the adapter, so the aggregated "
-            f"adapter will run without their new values: {listed(changed)}. List their layers in "
-            "modules_to_save, or keep them in eval mode. If each site should keep its own, "
-            "exclude them",
+        raise UpdateError(
+            f"training has changed {listed(changed)}, which are not part of the adapter, so the "
+            "aggregated adapter would run without their new values. Create the model again, and "
+            "freeze their layers and keep them in eval mode, or list them in modules_to_save, also "
+            "in the initial adapter. If each site should keep its own, exclude them in the series "
+            "and in any call of save_update, as with '*.running_*' for BatchNorm's statistics"
         )
 
 
-def _buffer_digests(state: State) -> dict[tuple[str, str], str]:
-    """Hash the start of each stored float buffer, by name and dtype: a cast is not training."""
-    import torch
+def _may_train(state: State, naming: Naming) -> set[str]:
+    """Select the buffers and trainable tensors outside the adapter. Other adapters are personal."""
+    library = library_model(state)
+    assert library is not None
+    skipped = {*_REPLACED, *library.model.peft_config}
+    saved = {identity(state.tensors[name]) for name in state.tensors.keys() - naming.omitted}
+    return {
+        name
+        for name in _buffer_names(state) | trainable_names(state)
+        if identity(state.tensors[name]) not in saved and skipped.isdisjoint(name.split("."))
+    }
 
-    digests = {}
-    for prefix, layer in _layers(state):
-        for attribute, buffer in layer.named_buffers(recurse=False):
-            name = prefix + attribute
-            is_dense = type(buffer) is torch.Tensor and buffer.layout == torch.strided
-            has_floats = is_dense and buffer.is_floating_point() and not buffer.is_meta
-            if has_floats and name in state.tensors:
-                start = buffer.detach().reshape(-1)[:_BUFFER_ELEMENTS].cpu().double()
-                digest = hashlib.sha256(start.numpy().tobytes())
-                digests[name, str(buffer.dtype)] = digest.hexdigest()
-    return digests
+
+def _buffer_names(state: State) -> set[str]:
+    """Select the stored floating-point buffers, unlike counters and caches."""
+    return {
+        prefix + attribute
+        for prefix, layer in _layers(state)
+        for attribute, buffer in layer.named_buffers(recurse=False)
+        if buffer.is_floating_point() and prefix + attribute in state.tensors
+    }
 
 
 def _layers(state: State) -> Iterator[tuple[str, torch.nn.Module]]:
@@ -183,12 +188,12 @@ def _layers(state: State) -> Iterator[tuple[str, torch.nn.Module]]:
         yield library.prefix + "".join(parts), layer
 
 
-def _warn_once(state: State, code: WarningCode, message: str) -> None:
+def _warn_once(state: State, message: str) -> None:
     # Python's own record of warnings is cleared whenever a library changes the filters.
-    reported = _notes(state).setdefault("reported", [])
-    if code.value not in reported:
-        reported.append(code.value)
-        warn(code, message)
+    notes = _notes(state)
+    if not notes.get("has_warned"):
+        notes["has_warned"] = True
+        warn(WarningCode.FROZEN_WEIGHTS_DIFFER, message)
 
 
 def _notes(state: State) -> dict[str, Any]:

@@ -10,35 +10,31 @@ from __future__ import annotations
 import ctypes
 import re
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats import quoted, safetensors
 from gradsharding.formats.header import listed
-from gradsharding.formats.metadata.preparation import label_order
-from gradsharding.formats.model_config import difference, marked_meaning, meaning_of
 from gradsharding.model_files.deltas import added_tensors
 from gradsharding.model_files.left_out import warn
-from gradsharding.model_files.locating import LocalModel, locate
+from gradsharding.model_files.locating import locate
 from gradsharding.model_files.matching import matching_tensors, warn_if_partial
-from gradsharding.model_files.reading import Part, stored_tensors, whole
+from gradsharding.model_files.reading import stored_tensors, whole
 from gradsharding.reason import WarningCode
-from gradsharding.torch._blocks import is_sharded, own_blocks, split_part
+from gradsharding.torch._blocks import is_sharded, own_blocks
+from gradsharding.torch._conflicts import conflicts
 from gradsharding.torch._frozen import note_adapter
-from gradsharding.torch._libraries import CONFIG_FILE, adapter_meaning, head_mark, library_model
+from gradsharding.torch._libraries import library_model
 from gradsharding.torch._naming import Naming, naming_of, unwrapped
 from gradsharding.torch._sharded import local_parts
 from gradsharding.torch._tensors import (
     Converted,
     check_assignable,
     identity,
-    read_part,
     torch_dtype,
     without_ties,
 )
 from gradsharding.torch.state import State, state_of
-from gradsharding_reducer.task import DTYPES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -46,10 +42,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    from gradsharding.model_files.reading import StoredTensor
-
-    Source = StoredTensor | Converted
-    Reader = Callable[[Part], torch.Tensor]
+    from gradsharding.torch._tensors import Reader, Source
 
 _OBSOLETE_BUFFERS = (r"rotary_emb\.inv_freq$", r"(^|\.)position_ids$")
 """Old checkpoints have these, and transformers skips them although no model declares them."""
@@ -143,14 +136,12 @@ def plan_load(
             f"the series aggregates {listed(sorted(unknown))} of {path}, which the model lacks: "
             "create the same model as the series has"
         )
-    _warn_about_ties(path, found, targets)
-    labels = label_order(head_mark(state, {name: name for name in found}))
-    if labels and (cause := difference(labels, marked_meaning(located.metadata) or {})):
-        advice = "so its classes are mixed up. Create the model with that id2label."
-        warn(WarningCode.CONFIG_MISMATCH, f"the model's {cause}, the value of {path}, {advice}")
+    for code, message in conflicts(path, located, state, naming, found):
+        if strict or is_shared is not None:
+            raise UpdateError(message)
+        warn(code, message)
     if naming.is_adapter:
-        _warn_about_config(path, located, state)
-        note_adapter(state, located.metadata)
+        note_adapter(state, naming, located.metadata)
 
     # Add once to a tied tensor, even if the file has it under several names.
     once = without_ties({name: targets[name] for name in found}, targets, ())
@@ -160,14 +151,6 @@ def plan_load(
         if name in once or not as_delta
     }
     return LoadPlan(copies, sorted(found), naming, shapes)
-
-
-def reader_of(source: Source) -> Reader:
-    """Return a function that reads parts of a tensor. It holds a converted tensor whole."""
-    if isinstance(source, Converted):
-        values = source.compute()
-        return lambda part: values[part]
-    return partial(read_part, source)
 
 
 def read_directly(target: torch.Tensor, source: Source) -> bool:
@@ -292,41 +275,3 @@ def _not_obsolete(state: State, names: list[str]) -> list[str]:
     declared = getattr(library.model, "_keys_to_ignore_on_load_unexpected", None) or ()
     patterns = [*declared, *_OBSOLETE_BUFFERS]
     return [name for name in names if not any(re.search(pattern, name) for pattern in patterns)]
-
-
-def _warn_about_ties(
-    path: Path, found: Mapping[str, Source], targets: Mapping[str, torch.Tensor]
-) -> None:
-    first: dict[object, str] = {}
-    for name, value in found.items():
-        other = first.setdefault(identity(targets[name]), name)
-        if other != name and not _are_equal(value, found[other]):
-            warn(
-                WarningCode.PARTIAL_LOAD,
-                f"{path} has different values for {quoted(other)} and {quoted(name)}, which the "
-                "model ties, so only one is loaded. Untie them, or keep one in the file.",
-            )
-
-
-def _are_equal(source: Source, other: Source) -> bool:
-    """Compare all parts instead of this rank's, so that every rank gives the same warning."""
-    read = reader_of(source)
-    read_other = reader_of(other)
-    for part in split_part(whole(source.shape), DTYPES[source.dtype]):
-        values = read(part)
-        if not values.equal(read_other(part).to(values.dtype)):
-            return False
-    return True
-
-
-def _warn_about_config(path: Path, located: LocalModel, state: State) -> None:
-    config = next(iter(located.headers)).with_name(CONFIG_FILE)
-    theirs = marked_meaning(located.metadata)
-    if theirs is None and config.is_file():
-        theirs = meaning_of({CONFIG_FILE: config.read_bytes()})
-    if cause := difference(adapter_meaning(library_model(state)), theirs or {}):
-        warn(
-            WarningCode.CONFIG_MISMATCH,
-            f"the model's {cause}, the value of {path}, so the adapter has a different effect. "
-            "Create the model with the adapter's config.",
-        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from gradsharding.errors import UpdateError
@@ -35,6 +36,10 @@ class Converted(NamedTuple):
 
 
 _Tensor = TypeVar("_Tensor", bound="torch.Tensor | Converted")
+
+if TYPE_CHECKING:
+    Source = StoredTensor | Converted
+    Reader = Callable[[Part], torch.Tensor]
 
 
 def identity(tensor: torch.Tensor | Converted) -> tuple[Any, ...]:
@@ -159,6 +164,14 @@ def chunks(
                 # An unchanged infinity, as in a mask, has the difference 0 instead of NaN.
                 chunk = (chunk - start).masked_fill_(start.isinf() & (chunk == start), 0)
             yield memoryview(chunk.view(torch.uint8).numpy())
+
+
+def reader_of(source: Source) -> Reader:
+    """Return a function that reads parts of a tensor. It holds a converted tensor whole."""
+    if isinstance(source, Converted):
+        values = source.compute()
+        return lambda part: values[part]
+    return partial(read_part, source)
 
 
 def read_part(tensor: StoredTensor, part: Part) -> torch.Tensor:

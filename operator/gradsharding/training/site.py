@@ -67,11 +67,12 @@ _SCORES_OWN_MODEL = (
 )
 _EVALUATOR_CANNOT_TRAIN = (
     "this member has the role Evaluator, so no round takes its update: loop over Site.models(), "
-    "or ask the series' owner to change the role"
+    "omit the train_dataset of federate's Trainer, or ask the series' owner to change the role"
 )
 _TRAINER_HAS_ROUNDS = (
-    "Site.models() is for a member with the role Evaluator, and rounds wait for this one: loop "
-    "over Site.rounds(), or ask the series' owner to change the role"
+    "only a member with the role Evaluator may just score, and rounds wait for this one: loop over "
+    "Site.rounds(), give federate's Trainer a train_dataset, or ask the series' owner to change the "
+    "role"
 )
 _STARTED_PER_ROUND = (
     "--exec starts this script for one round, but Site and federate follow the whole series "
@@ -127,7 +128,8 @@ class Site:
 
     Raises:
         SettingsError: No series is specified, the model uses DeepSpeed or FSDP1, the optimizer
-            keeps its own copy of the weights, or ``overlap`` is combined with secure aggregation.
+            keeps its own copy of the weights, ``overlap`` is combined with secure aggregation, or
+            ``--exec`` has started the script.
         TypeError: The access arguments do not fit together.
         ValueError: ``overlap_share`` is not above 0 and at most 1.
         ResourceError: The invitation, identity or fingerprint is invalid.
@@ -168,6 +170,8 @@ class Site:
         self._warns_of_late_merge = overlap_share < 1
         self._should_interrupt: Callable[[], bool] | None = None
         """Set by ``federate``. If it is true on rank 0, a wait raises ``Interrupted``."""
+        self._on_first_model: Callable[[Offer], None] | None = None
+        """Set by ``federate``. The first model then comes with its config, for this to check."""
         self._entry: OpenSite | None = None
         self._exchange: Exchange | None = None
         self._federation: Federation | None = None
@@ -193,7 +197,7 @@ class Site:
         def connect() -> tuple[bool, list[str]]:
             is_secure = roster is not None
             if os.environ.get("GRADSHARDING_UPDATE"):
-                tell(_STARTED_PER_ROUND)
+                raise SettingsError(_STARTED_PER_ROUND)
             if urls is None and store is None:
                 raise SettingsError(
                     "no series is specified: pass the file from `gradsharding invite`, or set "
@@ -321,6 +325,7 @@ class Site:
                 site.submit_evaluation({"accuracy": score(model)})
 
         A model has the number of the round that wrote it. The initial and final ones are included.
+        In a series without rounds, every member may call this.
 
         Raises:
             SettingsError: The member is not an evaluator, or the site uses overlap.
@@ -329,9 +334,8 @@ class Site:
         previous = None
         while not self._has_finished:
             with self._ending_on_error():
-                self._start(_fetch)
-                offer = self._receive(as_evaluator=True)
-                self._weights.load(offer)
+                offer = self._fetch_model(as_evaluator=True)
+                self._load(offer)
             self._has_finished = offer.is_final
             # A series whose last round failed ends with a model that it has offered before.
             if offer.model_number is not None and offer.model_number != previous:
@@ -352,7 +356,7 @@ class Site:
 
         Raises:
             RuntimeError: No round is being trained, or it has been submitted already.
-            UpdateError: The round would reject the update.
+            UpdateError: The round would reject the update, or it would lack what was trained.
             GradsShardingError: The site has ended, as ``rounds`` describes.
         """
         self._check_open()
@@ -440,15 +444,24 @@ class Site:
         if offer is not None and not is_submitted:
             self._tell(f"nothing was submitted for round {offer.round}, so this site sits it out")
             self._start(Participant.sit_out)
-        self._start(_fetch)
-        return self._enter(self._receive())
+        return self._enter(self._fetch_model())
+
+    def _fetch_model(self, *, as_evaluator: bool = False) -> Offer:
+        self._start(partial(_fetch, with_config=self._on_first_model is not None))
+        return self._receive(as_evaluator=as_evaluator)
+
+    def _load(self, offer: Offer) -> None:
+        self._weights.load(offer)
+        if self._on_first_model is not None:
+            self._on_first_model(offer)
+            self._on_first_model = None
 
     def _enter(self, offer: Offer) -> Round | None:
         """Load a global model outright, and return its round unless it is the final one."""
         self._has_gone_back = False
         self._carried.before_load(offer)
         shared_before = self._weights.shared
-        self._weights.load(offer)
+        self._load(offer)
         if self.is_secure and shared_before and (changed := shared_before ^ self._weights.shared):
             # A tensor that took a crafted value, and then became local, would escape the reset.
             raise ResourceError(
@@ -522,7 +535,7 @@ class Site:
 
     def _receive(self, *, as_evaluator: bool = False) -> Offer:
         offer = Offer(**self._await_result("rounds"))
-        if offer.is_evaluator != as_evaluator:
+        if offer.is_evaluator != as_evaluator and not offer.only_scores:
             raise SettingsError(_TRAINER_HAS_ROUNDS if as_evaluator else _EVALUATOR_CANNOT_TRAIN)
         self._has_gone_back = self._is_exchanging and offer.reset_state
         self._is_exchanging = False
@@ -608,5 +621,5 @@ def _current_values(metrics: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _fetch(participant: Participant) -> dict[str, Any]:
-    return asdict(participant.fetch())
+def _fetch(participant: Participant, *, with_config: bool = False) -> dict[str, Any]:
+    return asdict(participant.fetch(with_config=with_config))

@@ -194,8 +194,9 @@ def case_whole_peft_model_keeps_its_names(folder):
 def case_adapter_mismatches_are_reported(folder):
     model, path = peft.get_peft_model(gpt2(), lora(lora_alpha=1)), folder / "u.safetensors"
     peft.get_peft_model(gpt2(), lora(lora_alpha=4)).save_pretrained(folder / "adapter")
+    rejected("'lora_alpha' is 1 instead of 4", load_aggregate, model, folder / "adapter")
     with warned("ConfigMismatch", "'lora_alpha' is 1 instead of 4"):
-        load_aggregate(model, folder / "adapter")
+        load_aggregate(model, folder / "adapter", strict=False)
     model.transformer.ln_f.bias.requires_grad_()
     with warned("TensorsLeftOut", "ln_f.bias"):
         save_update(model, path, num_examples=1)

@@ -348,11 +348,12 @@ def case_quantized_modules_name_what_is_left_out(folder):
     assert model["linear"].scale == 1.0
 
 
-def case_untied_file_warns_in_tied_model(folder):
+def case_untied_file_is_rejected_by_tied_model(folder):
     model, file = Tied(), folder / "u.safetensors"
     save_update({**model.state_dict(), "head.weight": torch.ones(5, 4)}, file, num_examples=1)
+    rejected("'embedding.weight' and 'head.weight'", load_aggregate, model, file)
     with warned("PartialLoad", "'embedding.weight' and 'head.weight'"):
-        load_aggregate(model, file)
+        load_aggregate(model, file, strict=False)
 
 
 def case_opacus_and_checkpoint_wrappers_are_stripped(folder):

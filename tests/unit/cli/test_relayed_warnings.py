@@ -11,7 +11,7 @@ import warnings
 from gradsharding.errors import ModelWarning
 print("warning: of a command", flush=True)
 warnings.warn("of another library")
-warnings.warn(ModelWarning("BuffersLeftOut", "of a script"))
+warnings.warn(ModelWarning("TensorsLeftOut", "of a script"))
 """
 
 

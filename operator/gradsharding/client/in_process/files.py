@@ -27,6 +27,7 @@ class SiteFiles:
         folder: The folder. Its name depends on the series and the site's name.
         update: The site's weights, as of its last ``submit``.
         delta: Their difference from the global model, for a series that needs it as a file.
+        model_folder: The model's config files, and its shards if it has several.
 
     Raises:
         StoreRefused: Another site of the same name is using the folder (code ``Busy``).
@@ -38,14 +39,14 @@ class SiteFiles:
         self.update = self.folder / "update.safetensors"
         self.delta = self.folder / "delta.safetensors"
         self._file = self.folder / "model.safetensors"
-        self._shards = self.folder / "model"
+        self.model_folder = self.folder / "model"
         self._lock = ExitStack()
         self._lock.enter_context(self._state.opened())
 
     def prepare_download(self, model: Model) -> Path:
         """Return the destination of a model, without the files of an earlier one in it."""
-        remove_path(self._shards)
-        return self._shards if model.key.endswith(INDEX_SUFFIX) else self._file
+        remove_path(self.model_folder)
+        return self.model_folder if model.key.endswith(INDEX_SUFFIX) else self._file
 
     def selection(self, pointer: Pointer) -> TensorPatterns:
         """Return the tensors that the series aggregates.

@@ -33,8 +33,10 @@ class Offer:
             it, since a secure round's masks do not cover it.
         needs_every_tensor: Whether the model is subtracted from an update, which must match it.
         is_evaluator: Whether the site only scores models.
-        model_number: For an evaluator, the number of the model to score, if there is one.
+        model_number: For a site that only scores, the number of the model to score, if there is one.
         has_sample: Whether only some members train in the round.
+        only_scores: Whether the series has no rounds, so that every member only scores.
+        tokenizer: The path on rank 0 of the model's ``tokenizer.json``, if that was downloaded.
     """
 
     round: int
@@ -54,6 +56,8 @@ class Offer:
     is_evaluator: bool = False
     model_number: int | None = None
     has_sample: bool = False
+    only_scores: bool = False
+    tokenizer: str | None = None
 
     @property
     def settings(self) -> dict[str, Any]:

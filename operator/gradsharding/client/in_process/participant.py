@@ -104,8 +104,11 @@ class Participant:
         if self._files is not None:
             self._files.close(has_finished=self._current is not None and self._current.has_ended)
 
-    def fetch(self) -> Offer:
+    def fetch(self, *, with_config: bool = False) -> Offer:
         """Wait for a round that needs this site, or for the end, and download the model.
+
+        Args:
+            with_config: Download the model's config and tokenizer files too.
 
         Raises:
             SeriesFailed: The series has failed.
@@ -118,7 +121,7 @@ class Participant:
                 continue
             if self._files is None:
                 self._files = SiteFiles(self._federation.state_folder)
-            if self._download(pointer, self._files):
+            if self._download(pointer, self._files, with_config=with_config):
                 if self._federation.is_evaluator:  # it gets the next model if this one is gone
                     pointer = self._federation.downloaded_pointer or pointer
                 self._current = pointer
@@ -132,13 +135,14 @@ class Participant:
             self._sleep(found)
         return found
 
-    def _download(self, pointer: Pointer, files: SiteFiles) -> bool:
+    def _download(self, pointer: Pointer, files: SiteFiles, *, with_config: bool) -> bool:
         """Download the pointer's model, and return whether its round can still use the site."""
         self._model = None
         if pointer.model is None:
             return True
         path = files.prepare_download(pointer.model)
-        done = self._transfer(partial(self._federation.download, path, tell=tell))
+        options = {"config_folder": files.model_folder} if with_config else {}
+        done = self._transfer(partial(self._federation.download, path, tell=tell, **options))
         self._model = done.path
         if pointer.has_ended or self._federation.is_evaluator:
             return True
@@ -156,7 +160,8 @@ class Participant:
         asks_for_scores = pointer.evaluation is not None and self._model is not None
         has_base = pointer.validation is not None and pointer.validation.has_base
         is_evaluator = self._federation.is_evaluator
-        scores = pointer.evaluation if is_evaluator else None
+        scores = pointer.evaluation if is_evaluator or pointer.only_scores else None
+        tokenizer = files.model_folder / "tokenizer.json"
         return Offer(
             round=assignment.round,
             rounds=assignment.rounds,
@@ -175,6 +180,8 @@ class Participant:
             is_evaluator=is_evaluator,
             model_number=None if scores is None else evaluated_model(scores),
             has_sample=pointer.sample is not None,
+            only_scores=pointer.only_scores,
+            tokenizer=str(tokenizer) if tokenizer.is_file() else None,
         )
 
     def watch(self) -> None:

@@ -8,7 +8,8 @@ that event, so a checkpoint of that step holds the next global model.
 from __future__ import annotations
 
 import copy
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -20,16 +21,18 @@ from gradsharding.api.fields import describe_value
 from gradsharding.client.in_process.messages import tell
 from gradsharding.documents.site_failure import recording_usage_errors
 from gradsharding.errors import SettingsError
-from gradsharding.formats.metadata import preparation
 from gradsharding.training.exchange import Interrupted
+from gradsharding.training.trainer import texts
 from gradsharding.training.trainer.learning_rate import LearningRateFollower
 from gradsharding.training.trainer.preemption import Preemption
+from gradsharding.training.trainer.step_limit import StepLimit
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from transformers import Trainer
 
+    from gradsharding.client.in_process.offer import Offer
     from gradsharding.training.current_round import Round
     from gradsharding.training.site import Site
 
@@ -82,7 +85,7 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         trainer: Trainer,
         make_site: Callable[..., Site],
         steps: int,
-        num_examples: int,
+        num_examples: int | None,
         ignored_keys: list[str] | None,
         on_round: Callable[[Round], object] | None = None,
         lr_setting: str | None = None,
@@ -97,6 +100,7 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         self._learning_rate: LearningRateFollower | None = None
         self._open_site = ExitStack()
         self._preemption = Preemption(trainer)
+        self._step_limit = StepLimit(trainer)
         self._round: Round | None = None
         """The round that was last entered, or None once the final model is loaded."""
         self._steps_taken = 0
@@ -111,6 +115,8 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
     def run(self, train: Callable[[], Any]) -> Any:
         """Call the Trainer's own ``train`` with this callback attached, and close the site."""
         trainer = self._trainer
+        if trainer.train_dataset is None:
+            return self._only_score()
         if trainer.args.load_best_model_at_end:
             trainer.args.load_best_model_at_end = False
             self._warn(
@@ -129,18 +135,28 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         # Added only now, so that it comes last and sees the flags that other callbacks set.
         trainer.add_callback(self)
         try:
-            with self._open_site, self._preemption.watching():
+            with self._open_site, self._preemption.watching(), self._step_limit.lifting_epochs():
                 return self._train_unless_finished(train)
         finally:
             trainer.remove_callback(self)
             trainer.training_step = training_step
+
+    def _only_score(self) -> TrainOutput:
+        """Take part without a training set, as an evaluator or in a series without rounds."""
+        with self._make_site(self._trainer.model) as self._site:
+            self._site._on_first_model = self._compare_texts
+            for _ in self._site.models():
+                if self._site.wants_evaluation:
+                    self._submit_evaluation()
+        return TrainOutput(0, 0.0, {})
 
     def _train_unless_finished(self, train: Callable[[], Any]) -> Any:
         trainer = self._trainer
         try:
             return train()
         except _NothingToTrain as cause:
-            self._warn(str(cause))
+            if cause.args:
+                self._warn(str(cause))
             trainer.callback_handler.on_train_end(trainer.args, trainer.state, trainer.control)
             if trainer.neftune_noise_alpha is not None:
                 trainer.neftune_hook_handle.remove()
@@ -162,7 +178,8 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         self._site = self._open_site.enter_context(site)
         if site.is_secure:
             _validate_for_secure_series(trainer)
-        site._weights.marks = _preparation_marks(trainer, self._num_examples)
+        site._weights.marks = texts.preparation_marks(trainer, self._num_examples)
+        site._on_first_model = self._compare_texts
         site._should_interrupt = self._preemption.is_requested
         self._rounds = site.rounds()
         try:
@@ -171,6 +188,8 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
             raise _NothingToTrain(
                 "SIGTERM arrived before the first step, so this site leaves without a new checkpoint"
             ) from None
+        if self._round is None and site._offer.only_scores:
+            raise _NothingToTrain
         if self._round is None:
             raise _NothingToTrain(
                 "the series has already finished: its final model is loaded, without training"
@@ -244,6 +263,14 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         if self._site.wants_evaluation:
             self._submit_evaluation()
 
+    def _compare_texts(self, offer: Offer) -> None:
+        """Refuse a tokenizer that does not fit the series, before any step or score."""
+        site = self._site
+        if not texts.has_own_embeddings(self._trainer, site._weights.shared, offer.exclude):
+            check = partial(texts.check_token_ids, self._trainer, offer.tokenizer)
+            site._ranks.from_first("rounds", check)
+            site._weights.marks |= texts.vocabulary_mark(self._trainer)
+
     def _announce(self, current: Round) -> None:
         if self._learning_rate is not None:
             self._learning_rate.follow(current.settings)
@@ -278,10 +305,11 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
             self._is_save_postponed = True
 
     def _check_step_limit(self, current: Round) -> None:
-        """Warn at the start, and again if a repeated round or a longer series needs more steps."""
+        """Make the limit cover the series, or warn whenever that needs more than an explicit one."""
         state = self._trainer.state
         rounds_left = current.rounds - current.number + 1
         needed = state.global_step + rounds_left * self._steps
+        self._step_limit.cover(needed)
         if needed > max(state.max_steps, self._advised_max_steps):
             self._advised_max_steps = needed
             self._warn(
@@ -315,38 +343,11 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
             if name.startswith("eval_") and not name.endswith(_COST_METRICS)
         }
         # No step has been taken yet, so only the user's own on_round can have changed the model.
-        self._site.submit_evaluation(scores, size_of(dataset), adapted=True)
+        self._site.submit_evaluation(scores, texts.size_of(dataset), adapted=True)
 
     def _warn(self, message: str) -> None:
         if self._trainer.is_world_process_zero():
             tell(message)
-
-
-def size_of(dataset: Any) -> int | None:
-    """Count the examples of a dataset or a dictionary of datasets. None if one has no length."""
-    parts = dataset.values() if isinstance(dataset, dict) else [dataset]
-    try:
-        return sum(len(part) for part in parts)
-    except TypeError:
-        return None
-
-
-def _preparation_marks(trainer: Trainer, num_examples: int) -> dict[str, str]:
-    """Describe how the Trainer prepares its texts, so that a round can warn if sites differ."""
-    marks = {}
-    processor = trainer.processing_class
-    if processor is None:
-        processor = getattr(trainer.data_collator, "tokenizer", None)
-    # A processor may lack a vocabulary, or list it as bytes. A mere warning must not stop training.
-    with suppress(Exception):
-        vocabulary = getattr(processor, "tokenizer", processor).get_vocab()
-        marks[preparation.VOCABULARY] = preparation.short_digest(vocabulary)
-    if template := getattr(processor, "chat_template", None):
-        marks[preparation.CHAT_TEMPLATE] = preparation.short_digest(template)
-    if hasattr(trainer.args, "packing") and num_examples == size_of(trainer.train_dataset):
-        packed = f"packed sequences of {getattr(trainer.args, 'max_length', None)} tokens"
-        marks[preparation.COUNT_UNIT] = packed if trainer.args.packing else "texts"
-    return marks
 
 
 def _evaluate(trainer: Trainer, ignored_keys: list[str] | None) -> dict[str, Any]:

@@ -57,14 +57,15 @@ def federate(
         trainer.train()  # ends with the series; the model is then the final global model
 
     Every rank calls it. Nothing is read or sent before ``train``, which opens a ``Site``, raises its
-    errors, and closes it. If the Trainer stops before the series ends, the site warns and leaves.
+    errors, and closes it. Without ``max_steps``, the Trainer lasts as long as the series. If it
+    stops sooner, the site warns and leaves. Without a training set, it only scores the models.
 
     Args:
         trainer: A ``transformers.Trainer``, or a subclass such as TRL's ``SFTTrainer``.
         urls: An invitation or URL file. This, ``overlap`` and all later arguments are ``Site``'s.
         steps: The optimizer steps of a round. Except in a secure series, a round has fewer if its
             deadline requires that.
-        num_examples: The weight of this site's updates. Defaults to the size of the training set.
+        num_examples: The weight of this site's updates. Defaults to the number of training examples.
         lr_setting: The name of the learning rate in the series' ``trainerSettings``, such as
             ``"lr"``. In each round, its value replaces the peak rate of the Trainer's schedule.
         on_round: Called on every rank with each ``Round``, before its first step. It is the place
@@ -118,9 +119,11 @@ def federate(
     setattr(trainer, _MARK, True)
 
 
-def _count_examples(trainer: Trainer, num_examples: int | None) -> int:
-    from gradsharding.training.trainer.callback import size_of
+def _count_examples(trainer: Trainer, num_examples: int | None) -> int | None:
+    from gradsharding.training.trainer.texts import size_of
 
+    if trainer.train_dataset is None:  # the site only scores
+        return None
     if num_examples is None:
         num_examples = size_of(trainer.train_dataset)
     if num_examples is None:

@@ -63,16 +63,21 @@ class LearningRateFollower:
     def _set_peak_rate(self, rate: float) -> None:
         schedule = self._schedule
         schedule.base_lrs = [rate * (own / self._own_rates[0]) for own in self._own_rates]
-        # The schedule has already set the next step's rates, and the Trainer logs its copy of them.
-        schedule._last_lr = [
-            base * factor(schedule.last_epoch)
-            for base, factor in zip(schedule.base_lrs, schedule.lr_lambdas, strict=True)
-        ]
-        for group, current in zip(schedule.optimizer.param_groups, schedule._last_lr, strict=True):
-            if isinstance(group["lr"], torch.Tensor):
-                group["lr"].fill_(current)  # a compiled step keeps reading the same tensor
-            else:
-                group["lr"] = current
+        apply_schedule(schedule)
+
+
+def apply_schedule(schedule: Any) -> None:
+    """Set the next step's rates again after changing a ``LambdaLR``, which has already set them."""
+    # The Trainer logs this copy of them.
+    schedule._last_lr = [
+        base * factor(schedule.last_epoch)
+        for base, factor in zip(schedule.base_lrs, schedule.lr_lambdas, strict=True)
+    ]
+    for group, current in zip(schedule.optimizer.param_groups, schedule._last_lr, strict=True):
+        if isinstance(group["lr"], torch.Tensor):
+            group["lr"].fill_(current)  # a compiled step keeps reading the same tensor
+        else:
+            group["lr"] = current
 
 
 def _positive_number(value: object) -> float | None:

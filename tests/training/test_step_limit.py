@@ -1,0 +1,98 @@
+"""A Trainer without ``max_steps`` lasts as long as its series. Its three epochs have 18 steps."""
+
+import pytest
+import torch
+from training.trainers import BeforeStep, assert_holds, logged, make_trainer, tiny_gpt2, told
+from transformers import ProgressCallback, TrainingArguments
+
+from gradsharding.training import federate
+
+
+class Crash(Exception):
+    pass
+
+
+def warmup(ratio):
+    """Return the Trainer's argument, which transformers 5 has renamed."""
+    return {"warmup_ratio" if hasattr(TrainingArguments, "warmup_ratio") else "warmup_steps": ratio}
+
+
+def rates_of(trainer):
+    return list(logged(trainer, "learning_rate").values())
+
+
+@pytest.mark.parametrize("schedule", ["linear", pytest.param("cosine", marks=pytest.mark.soak)])
+def test_site_trains_as_with_the_right_limit(start_series, tmp_path, caplog, schedule):
+    settings = {"lr_scheduler_type": schedule, "logging_steps": 1, **warmup(0.2)}
+    plain = make_trainer(tmp_path, tiny_gpt2(), max_steps=30, **settings)
+    plain.train()
+    series = start_series(tiny_gpt2(), ["north"], 3)
+    progress = ProgressCallback()
+    totals = set()
+    watch = BeforeStep(lambda _step: totals.add(progress.training_bar.total))
+    trainer = make_trainer(tmp_path, callbacks=[progress, watch], **settings)
+    federate(trainer, steps=10, **series.arguments("north"))
+
+    assert trainer.train().global_step == 30
+    assert rates_of(trainer) == pytest.approx(rates_of(plain))
+    assert_holds(trainer.model, series.model(3))
+    torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict())
+    assert totals == {30}
+    assert told(caplog) == []
+
+
+def test_longer_limit_stays_but_the_warmup_fits_the_series(start_series, tmp_path, caplog):
+    series = start_series(tiny_gpt2(), ["north"], 2)
+    trainer = make_trainer(tmp_path, logging_steps=1, **warmup(0.5))
+    federate(trainer, steps=2, **series.arguments("north"))
+    trainer.train()
+
+    assert trainer.state.max_steps == 18
+    assert rates_of(trainer) == pytest.approx([0, 0.005, 0.01, 0.01 * 15 / 16])
+    assert told(caplog) == []
+
+
+@pytest.mark.parametrize("added_in_step", [3, 19], ids=["early", "in the last round"])
+def test_added_rounds_are_trained(start_series, tmp_path, caplog, added_in_step):
+    series = start_series(tiny_gpt2(), ["north"], 2)
+    extend = BeforeStep(lambda step: step == added_in_step and series.change(rounds=3))
+    trainer = make_trainer(tmp_path, logging_steps=1, callbacks=[extend])
+    federate(trainer, steps=10, **series.arguments("north"))
+
+    assert trainer.train().global_step == 30
+    assert rates_of(trainer)[20:] == pytest.approx([left / 3000 for left in range(10, 0, -1)])
+    assert_holds(trainer.model, series.model(3))
+    assert not [message for message in told(caplog) if "max_steps" in message]
+
+
+def test_second_train_resumes_beyond_the_epochs(start_series, tmp_path):
+    settings = {"save_strategy": "steps", "save_steps": 10, **warmup(0.2)}
+    plain = make_trainer(tmp_path / "plain", tiny_gpt2(), max_steps=30, **settings)
+    plain.train()
+    series = start_series(tiny_gpt2(), ["north"], 3)
+    crashes = [23]
+
+    def crash_once(step):
+        if step in crashes:
+            raise Crash(crashes.pop())
+
+    trainer = make_trainer(tmp_path / "site", callbacks=[BeforeStep(crash_once)], **settings)
+    given = trainer.args.to_dict()
+    federate(trainer, steps=10, **series.arguments("north"))
+    with pytest.raises(Crash):
+        trainer.train()
+
+    assert trainer.train(resume_from_checkpoint=True).global_step == 30
+    torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict())
+    assert trainer.args.to_dict() == given
+
+
+def test_own_schedule_is_left_alone(start_series, tmp_path):
+    series = start_series(tiny_gpt2(), ["north"], 2)
+    trainer = make_trainer(tmp_path, logging_steps=1)
+    trainer.optimizer = torch.optim.SGD(trainer.model.parameters(), 0.1)
+    trainer.lr_scheduler = torch.optim.lr_scheduler.LambdaLR(trainer.optimizer, lambda _: 0.5)
+    federate(trainer, steps=10, **series.arguments("north"))
+    trainer.train()
+
+    assert rates_of(trainer) == [0.05] * 20
