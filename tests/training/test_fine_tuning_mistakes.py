@@ -63,10 +63,12 @@ def tokenizer(added=("<a>", "<b>"), template=TEMPLATE):
     return result
 
 
-def sft_trainer(folder, processor=None, **settings):
+def sft_trainer(folder, processor=None, max_length=64, **settings):
     return SFTTrainer(
         tiny_gpt2(),
-        SFTConfig(str(folder), **SETTINGS, max_steps=1, bf16=False, max_length=64, **settings),
+        SFTConfig(
+            str(folder), **SETTINGS, max_steps=1, bf16=False, max_length=max_length, **settings
+        ),
         train_dataset=Dataset.from_dict({"text": ["w1 w2 w3"] * 64}),
         processing_class=processor or tokenizer(),
     )
@@ -227,19 +229,27 @@ def test_vocabulary_of_bytes_does_not_stop_training(start_series, tmp_path):
 
 
 @TRANSFERS
-def test_tokenizer_template_and_packing_name_their_sites(start_series, tmp_path, caplog, options):
+def test_added_tokens_and_template_name_their_sites(start_series, tmp_path, caplog, options):
     series = start_series(tiny_gpt2(), SITES, 1, **options)
     trainers = [
         sft_trainer(tmp_path, tokenizer(added=("<b>", "<a>"))),
         sft_trainer(tmp_path, tokenizer(template=f"w1 {TEMPLATE}")),
-        sft_trainer(tmp_path, packing=True, packing_strategy="wrapped"),
+        sft_trainer(tmp_path),
     ]
     (message,) = run_trainers(series, trainers)
 
     _, *parts = message.split("the sites' ")
     named = {part.split()[0]: [name for name in SITES if repr(name) in part] for part in parts}
-    assert named == {"tokenizers": ["north"], "chat": ["south"], "weights": ["west"]}
-    assert site_warnings(caplog) == [f"warning: ConfigMismatch: {message}"] * 3
+    assert named == {"tokenizers": ["north"], "chat": ["south"]}
+    assert site_warnings(caplog) == [f"warning: ConfigMismatch: {message}"] * 2
+
+
+def test_sites_that_pack_to_different_lengths_all_count(start_series, tmp_path):
+    series = start_series(tiny_gpt2(), SITES, 1)
+    packing = {"packing": True, "packing_strategy": "wrapped"}
+    trainers = [sft_trainer(tmp_path, max_length=length, **packing) for length in (64, 64, 32)]
+    (message,) = run_trainers(series, trainers)
+    assert "32 tokens' at 'west'" in message
 
 
 @pytest.mark.parametrize(

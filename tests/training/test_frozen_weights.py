@@ -161,16 +161,16 @@ def test_what_a_site_has_trained_is_not_sketched(bases, sketch):
 
 
 @COMPRESSIONS
-def test_a_series_prints_the_site_with_another_base_once(bases, start_series, capsys, changes):
+def test_a_series_prints_a_tie_of_base_models_once(bases, start_series, capsys, changes):
     models = {
         "east": adapted(bases / "other"),
         "north": adapted(bases / "one"),
-        "west": adapted(bases / "one"),
     }
     series = start_series(adapter_of(models["north"]), models, 2, **changes)
     series.run_sites(lambda name: take_part(models[name], series.arguments(name)))
     (warning,) = series.wait().warnings
-    assert warning.message.startswith("'east'")
+    assert "'east'" in warning.message
+    assert "'north'" in warning.message
     assert FROZEN.encode() not in series.bucket.get(MODEL.format(round=2))
     callbacks = series_callbacks()
     for result in series.results:

@@ -6,16 +6,21 @@ import pytest
 import safetensors.torch
 import torch
 import transformers
+from datasets import Dataset
 from peft import LoraConfig, get_peft_model
 from support.round_fixtures import bucket, store
 from support.round_kit import PREFIX
-from support.small_updates import collect, reasons
+from support.small_updates import collect, put, reasons, weights
+from tokenizers import Tokenizer, models, pre_tokenizers
+from training.trainers import SETTINGS, VOCABULARY, tiny_gpt2
+from trl import SFTConfig, SFTTrainer
 
 from gradsharding import sdk
 from gradsharding.client.sources.model_folder import config_metadata
 from gradsharding.errors import UpdateError
 from gradsharding.formats.metadata.preparation import LABELS
 from gradsharding.torch import save_update
+from gradsharding.training.trainer.texts import preparation_marks, size_of, vocabulary_mark
 
 __all__ = ["bucket", "store"]
 
@@ -130,6 +135,39 @@ def test_minority_with_another_base_model_is_rejected(start, rejected):
     folder = start(adapted())
     assert rejected(adapted(), adapted(seed=1), like=folder) == {}
     assert list(rejected(adapted(), adapted(seed=1), adapted(), like=folder)) == [1]
+
+
+def marks_of_a_trainer(folder, stem="w", padding=None, **settings):
+    words = {f"{stem}{number}": number for number in range(VOCABULARY - 1)}
+    plain = Tokenizer(models.WordLevel(words, unk_token=f"{stem}0"))
+    plain.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=plain, eos_token=f"{stem}0", pad_token=padding
+    )
+    trainer = SFTTrainer(
+        tiny_gpt2(),
+        SFTConfig(str(folder), **SETTINGS, bf16=False, max_length=64, **settings),
+        train_dataset=Dataset.from_dict({"text": ["w1 w2 w3"] * 64}),
+        processing_class=tokenizer,
+    )
+    return preparation_marks(trainer, size_of(trainer.train_dataset)) | vocabulary_mark(trainer)
+
+
+@pytest.mark.parametrize(
+    ("settings", "keyword"),
+    [
+        ({"stem": "x"}, "tokenizer"),
+        ({"packing": True, "packing_strategy": "wrapped"}, "num_examples"),
+        ({"padding": "<pad>"}, None),
+        ({"packing": True}, None),
+    ],
+)
+def test_minority_with_another_tokenizer_or_unit_is_rejected(bucket, tmp_path, settings, keyword):
+    usual = weights(1, metadata=marks_of_a_trainer(tmp_path))
+    odd = weights(1, metadata=marks_of_a_trainer(tmp_path, **settings))
+    put(bucket, {"a.safetensors": usual, "b.safetensors": usual, "odd.safetensors": odd})
+    found = {name: keyword in reason for name, reason in reasons(collect(bucket)).items()}
+    assert found == ({"odd.safetensors": True} if keyword else {})
 
 
 def test_average_refuses_adapters_from_their_own_starts_until_they_are_merged(tmp_path):

@@ -104,8 +104,8 @@ class Headers:
         return ObjectInfo(key, size, etag, "2026-01-01T00:00:00Z")
 
     def read(self, key: str, start: int, length: int, *_: object) -> bytes:
-        """Read a range of a header."""
-        return self._headers[key][start : start + length]
+        """Read a range. The values after the header are zeros."""
+        return self._headers[key][start : start + length].ljust(length, b"\0")
 
     def read_first(self, key: str, length: int, _etag: str) -> tuple[ObjectInfo, bytes]:
         """Return the metadata and the first bytes of an object."""
