@@ -59,7 +59,7 @@ def test_deleting_replacing_and_aborting_free_the_space_at_once(tmp_path):
 
 
 @pytest.mark.parametrize("body", [b"small", LARGE], ids=["small", "large"])
-def test_etag_follows_the_content_so_that_repeated_updates_are_noticed(tmp_path, body):
+def test_etag_follows_the_content(tmp_path, body):
     with opened_folder(tmp_path) as store:
         bucket = bucket_of(store)
         for key, content in {"a": body, "b": body, "c": body[:-1] + b"?"}.items():

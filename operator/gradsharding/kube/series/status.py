@@ -126,7 +126,6 @@ _TRANSIENT_WITH_EVENT = (
     WarningCode.PROTECTION_REMOVED,
     WarningCode.ROUNDS_FAILING,
     WarningCode.MEMBER_UNUSED,
-    WarningCode.REPEATED_UPDATE,
     WarningCode.MODELS_UNSCORED,
     WarningCode.TOO_FEW_MEMBERS,
     *WHILE_COLLECTING,

@@ -38,7 +38,6 @@ from gradsharding.sdk.session.round_choice import any_round
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.series.actions import Defer
 from gradsharding.series.history import committed
-from gradsharding.series.housekeeping.repeats import RepeatedUpdates
 from gradsharding.series.housekeeping.retention import is_commit_pruned
 from gradsharding.series.outcomes import RoundOutcomes
 from gradsharding.series.patience import read_stop
@@ -370,7 +369,6 @@ class SeriesReader:
         self._ranker = Ranker(series, self._output, self._pointer_bucket)
         self._evaluations = StoredEvaluations(series, self._pointer_bucket)
         self._ancestry = AncestryReader(series, self._output)
-        self._repeats = RepeatedUpdates()
         self._current: int | None = None
         """The first round that had not succeeded or been skipped in the last complete report."""
 
@@ -675,11 +673,6 @@ class SeriesReader:
             clients = client_outcomes(manifest, prefix)
             warnings = manifest.warnings
             warned = manifest.warned
-            if state == "Succeeded":  # a failed round is added again at each update
-                self._repeats.add(manifest, prefix)
-                for found in self._repeats.warnings():
-                    warnings.append((found.code, found.message))
-                    warned[found.code] = list(found.members)
             # Each manifest has its own copies of the names, which would take most of the memory.
             summary = replace(
                 summary,

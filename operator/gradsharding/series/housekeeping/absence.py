@@ -12,7 +12,6 @@ from gradsharding.errors import ModelWarning
 from gradsharding.reason import WarningCode
 from gradsharding.rounds.participation import member_outcomes
 from gradsharding.rounds.results import committed_manifest, ended_manifest
-from gradsharding.series.housekeeping.repeats import RepeatedUpdates
 from gradsharding.series.progress import SeriesProgress
 from gradsharding.store import Bucket
 
@@ -41,7 +40,6 @@ class AbsenceTracker:
         # A site whose updates are S rounds late is used in only one of S + 1 rounds.
         reach = series.late_updates.max_staleness if series.late_updates else 0
         self._span = UNUSED_ROUNDS + reach
-        self._repeats = RepeatedUpdates()
         self._statuses: dict[int, dict[str, str]] = {}
         """For each of the latest rounds in order, the status of each of its members."""
 
@@ -64,8 +62,6 @@ class AbsenceTracker:
         if manifest is None:
             return {}
         prefix = self._series.updates_location(number)[1]
-        if manifest.outcome == "Succeeded":
-            self._repeats.add(manifest, prefix)
         outcomes = member_outcomes(manifest, prefix)
         return {name: outcome.status for name, outcome in outcomes.items()}
 
@@ -94,7 +90,6 @@ class AbsenceTracker:
                 f"spec.members lists {len(names)}, but a round needs {needed} updates: add "
                 "members, or lower spec.template.updates.minCount",
             )
-        yield from self._repeats.warnings()
         latest = self._unused()
         if unused := [name for name in names if name in latest]:
             rounds = "rounds" if series.sampling is None else "rounds that sampled them"
