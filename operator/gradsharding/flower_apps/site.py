@@ -90,8 +90,9 @@ class FlowerSite:
     def score(self, task: Task, timeout_seconds: float) -> Scores:  # noqa: ARG002
         """Send an evaluate message if the strategy would. As in Flower, a failure only warns."""
         assert task.pointer.evaluation is not None  # or no score would be due
+        model_number = evaluated_model(task.pointer.evaluation)
         # Flower's clients never score the initial model, so they take it for that of round 1.
-        number = 1 if task.pointer.only_scores else evaluated_model(task.pointer.evaluation)
+        number = 1 if task.pointer.only_scores else model_number
         instructions = read_instructions(task.workspace.model_folder)
         metrics: Config = {}
         weight = 0
@@ -104,7 +105,7 @@ class FlowerSite:
                 task.on_event(Problem(f"no evaluation: {error}", error.__cause__))
             except UpdateError as error:
                 task.on_event(Problem(f"no evaluation: the ClientApp's reply is invalid: {error}"))
-        scores = _server_scores(number)
+        scores = _server_scores(model_number)
         if weight > 0:
             self._keep(task, reply, EVALUATE, number)
             scores = metrics | scores  # If there are too many, main() still gets the server's.

@@ -402,7 +402,8 @@ class Site:
         cannot be sent, that is logged. The arguments are those of rank 0.
 
         Args:
-            metrics: Up to 16 numbers, such as ``{"accuracy": 0.94}``.
+            metrics: Up to 300 numbers, such as ``{"accuracy": 0.94}``. A vector becomes ``NAME/0``
+                and so on.
             num_examples: The size of the test set, which weights this site in the mean.
             adapted: The site has changed the model on purpose, as by fine-tuning it, and the scores
                 should count for the global model nevertheless.

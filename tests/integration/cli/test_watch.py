@@ -226,9 +226,9 @@ def test_view_shows_the_time_left_and_each_member(start, bucket):
     lines = [line.split() for line in view(watcher(series).poll(), 1000.0).plain.splitlines()]
     assert " ".join(lines[0]) == "digits round 2 of 3 collecting 1 delivered, 2 needed 0:01:30 left"
     assert lines[-3:] == [
-        ["east", "awaited", "used", "1", "0.9"],
-        ["north", "awaited", "absent", "-", "0.1", "!"],
-        ["west", "delivered", "used", "1", "0.8"],
+        ["east", "awaited", "used", "1", "0.9", "10"],
+        ["north", "awaited", "absent", "-", "0.1", "!", "10"],
+        ["west", "delivered", "used", "1", "0.8", "10"],
     ]
 
 

@@ -16,6 +16,7 @@ HERE = Path(__file__).parent
 MESSAGES = HERE / "messages"
 LEGACY = HERE / "legacy"
 CLI = ("-m", "gradsharding")
+OF_SERVER = ["server_loss", "server_rounds/0", "server_rounds/1"]
 pytestmark = pytest.mark.framework
 
 
@@ -55,8 +56,13 @@ def assert_close(ours, flowers):
 def test_message_app_agrees_with_flower(simulate, on_flower, tmp_path):
     simulate(MESSAGES, "--run-config", "strategy='FedProx'")
     assert_close(result_in(tmp_path), on_flower(MESSAGES, strategy="FedProx"))
-    both = ["loss", "round", "server_loss"]
-    assert scored_metrics(tmp_path) == [["server_loss"], both, both]
+    both = ["loss", "round", *OF_SERVER]
+    assert scored_metrics(tmp_path) == [OF_SERVER, both, both]
+
+
+def test_clients_score_the_model_of_a_trial_without_rounds(simulate, tmp_path):
+    simulate(MESSAGES, "--rounds", "0")
+    assert scored_metrics(tmp_path) == [["loss", "round", *OF_SERVER]]
 
 
 @pytest.mark.parametrize("strategy", ["FedAdagrad", "FedMedian", "Bulyan"])

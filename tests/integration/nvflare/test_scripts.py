@@ -151,6 +151,13 @@ def test_compressed_series_averages_weights_and_differences_and_scores_every_mod
     assert scores == pytest.approx([0, 5, 10], abs=0.05)
 
 
+def test_script_only_validates_in_a_series_without_rounds():
+    simulate_steps("numpy", "--sites 2 --rounds 0")
+    assert read("site-1.json") == [["validate", 0, 0]]
+    (scores,) = read("trial/report.json")["evaluations"]
+    assert list(scores["metrics"]["mean"]["sites"].values()) == [0, 0]
+
+
 def test_pytorch_script_receives_and_sends_its_own_tensors():
     torch = list(ROOT.glob(".venv-torch/lib/*/site-packages"))
     if not torch:

@@ -105,9 +105,12 @@ def _outcome(
     }
     evaluate = {}
     for evaluation in report.evaluations:
-        means = {name: metric.mean for name, metric in evaluation.metrics.items()}
-        for name in server.get(evaluation.round, ()):
-            means.pop(f"server_{name}", None)
+        of_server = {f"server_{name}" for name in server.get(evaluation.round, ())}
+        means = {
+            name: metric.mean
+            for name, metric in evaluation.metrics.items()
+            if of_server.isdisjoint((name, name.rpartition("/")[0]))  # a list has one per value
+        }
         if means:
             evaluate[evaluation.round] = means
     by_kind = {TRAIN: train, EVALUATE: evaluate}

@@ -184,10 +184,10 @@ def test_upload_command_takes_only_deltas_for_a_named_round(series):
 def test_evaluation_describes_the_downloaded_model(series):
     client = series.client()
     series.download(client)
-    assert client.submit_evaluation({"accuracy": 0.5, "loss": float("nan")}, 40)
+    assert client.submit_evaluation({"accuracy": 0.5, "hd95": float("inf"), "loss": "low"}, 40)
     stored = series.evaluation(0)
     assert stored.model == (model_key(0), series.bucket.stat(model_key(0)).etag)
-    assert (stored.metrics, stored.num_examples) == ({"accuracy": 0.5}, 40)
+    assert (stored.metrics, stored.num_examples) == ({"accuracy": 0.5, "hd95": float("inf")}, 40)
     assert not client.submit_evaluation({})
     with pytest.raises(UpdateError, match="-1"):
         client.submit_evaluation({"accuracy": 0.5}, -1)
