@@ -8,15 +8,16 @@ from gradsharding_reducer.folder_store.replies import Replaced, Reply
 from gradsharding_reducer.folder_store.s3 import respond
 from gradsharding_reducer.folder_store.storage import Stopped
 from gradsharding_reducer.invocation.failures import StoreFailure
-from gradsharding_reducer.network.digests import SLICE_BYTES
+from gradsharding_reducer.network.digests import SLICE_BYTES, Body, BodyDigests
 from gradsharding_reducer.network.responses import Request, RetryableError, classify
-from gradsharding_reducer.network.s3_client import Channel
+from gradsharding_reducer.network.s3_client import Channel, bare_etag
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from http.client import HTTPResponse
 
     from gradsharding_reducer.network.allowed_origins import Address
+    from gradsharding_reducer.task import UrlKind
 
 T = TypeVar("T")
 
@@ -42,6 +43,14 @@ class FolderChannel(Channel):
         if response.status != expected:
             raise classify(request, response, expected, is_forwarded=False)
         return receive(response)
+
+    def put(self, url: str, kind: UrlKind, body: Body, digests: BodyDigests | None = None) -> str:
+        """Leave out the MD5, which only guards against a network."""
+        digests = digests or BodyDigests(body)
+        digests.needs_md5 = False
+        headers = {"Content-Length": str(len(body))}
+        request = Request("PUT", url, kind, None, headers, body, digests.advance)
+        return self.send(request, 200, lambda response: bare_etag(response.getheader("ETag", "")))
 
     def read_more(self, view: memoryview) -> bool:
         self.received = 0

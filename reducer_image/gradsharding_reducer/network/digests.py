@@ -31,12 +31,15 @@ class BodyDigests:
         self._hashed = 0
         self._md5 = hashlib.md5(usedforsecurity=False)
         self._sha256 = hashlib.sha256()
+        self.needs_md5 = True
+        """Clear this before the first byte is hashed, if nobody will call ``md5``."""
 
     def advance(self, end: int) -> None:
         """Hash the bytes before offset ``end`` that have not been hashed yet."""
         for start in range(self._hashed, end, SLICE_BYTES):
             piece = self._body[start : min(start + SLICE_BYTES, end)]
-            self._md5.update(piece)
+            if self.needs_md5:
+                self._md5.update(piece)
             self._sha256.update(piece)
             self._hashed += len(piece)
 
