@@ -207,13 +207,28 @@ def test_interleaved_ratios_pair_repetitions_and_reach_the_pages(tmp_path):
     assert MISSING not in page
 
 
+def test_simulators_have_rows_of_their_own(tmp_path):
+    order = run_in_turn(tmp_path, [4, 10, 3, 10], simulate=True)
+    assert order == ["large ours", "large nvflare"] * 2
+    (file,) = tmp_path.glob("micro/*.json")
+    values = pages.context()
+    values["micro"][file.stem] = json.loads(file.read_text())
+    page = pages.render("rounds.md", **values)
+    (row,) = [line for line in page.splitlines() if "both simulators" in line]
+    assert row.endswith("| 3.5 (3 to 4) | 0.35 (0.30 to 0.40) |")
+    assert "| 256 MiB | GradsSharding F32, embedded store |" in page
+    assert MISSING not in page
+
+
 @pytest.mark.parametrize("changes", [{"case": ["large"]}, {"only": ["ours"]}, {"mib": 4}])
 def test_partial_interleaved_run_is_not_published(tmp_path, changes):
     run_in_turn(tmp_path, [1] * 8, **changes)
     assert [file.parent.name for file in tmp_path.rglob("*.json")] == ["begun"]
 
 
-@pytest.mark.parametrize("option", ["--store=minio", "--minio=/no/where", "--case=bare"])
+@pytest.mark.parametrize(
+    "option", ["--store=minio", "--minio=/no/where", "--case=bare", "--simulate"]
+)
 def test_option_without_its_prerequisite_is_rejected(launch, option):
     status, output = launch("whole_round", option)
     assert status == 2
