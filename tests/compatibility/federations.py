@@ -37,7 +37,7 @@ def late_series():
         [{"name": name} for name in MEMBERS],
         lateUpdates={"maxStaleness": 1},
         evaluation={"deadlineSeconds": 600},
-        best={"metric": "loss"},
+        best={"metric": "loss", "mode": "Min"},
     )
 
 

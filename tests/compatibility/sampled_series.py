@@ -18,7 +18,7 @@ def sampled_series():
         rounds=ROUNDS,
         sampling={"count": 2},
         evaluation={"deadlineSeconds": 600},
-        best={"metric": "loss"},
+        best={"metric": "loss", "mode": "Min"},
         retention={"rounds": 6},
     )
     template = series["spec"]["template"]

@@ -26,7 +26,7 @@ def steered_series(**spec):
         [{"name": name} for name in MEMBERS],
         rounds=ROUNDS,
         evaluation={"deadlineSeconds": 600},
-        best={"metric": "loss", "patience": 2},
+        best={"metric": "loss", "mode": "Min", "patience": 2},
         trainerSettings={"rate": 0.5},
         **spec,
     )

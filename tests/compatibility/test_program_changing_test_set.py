@@ -26,7 +26,9 @@ def train_and_score(federation, folder, sizes):
     ids=["growing", "short final evaluation"],
 )
 def test_overfitted_model_is_not_the_best(store, tmp_path, sizes):
-    series = create_series(store, 8, rounds=4, evaluation={}, best={"metric": "loss"})
+    series = create_series(
+        store, 8, rounds=4, evaluation={}, best={"metric": "loss", "mode": "Min"}
+    )
     with invite_site(series, tmp_path) as federation, ThreadPoolExecutor() as pool:
         site = pool.submit(train_and_score, federation, tmp_path, sizes)
         result = sdk.run_series(series)

@@ -43,7 +43,14 @@ def send_update(federation):
 def test_rerun_has_the_update(store, tmp_path):
     has_failed = threading.Event()
     delay_update(store, until=has_failed)
-    series = create_series(store, PARAMETERS, deadline_seconds=1, rounds=1, onRoundFailure="Stop")
+    series = create_series(
+        store,
+        PARAMETERS,
+        deadline_seconds=1,
+        rounds=1,
+        onRoundFailure="Stop",
+        onSilentMembers="Fail",
+    )
     with invite_site(series, tmp_path) as federation, ThreadPoolExecutor() as pool:
         site = pool.submit(send_update, federation)
         first = sdk.run_series(series, check=False)

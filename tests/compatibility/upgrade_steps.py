@@ -4,6 +4,8 @@ from compatibility.superset import breaks
 
 # Parts of the reported lines. A user who meets one finds it in the changelog's upgrade steps.
 ANNOUNCED = (
+    "init/options/--keep-updates/default",
+    ".spec.best.mode/default",
     "Federation/methods/look:",
     "/gradsharding.errors/ManifestError:",
     "/bases: ManifestError was removed",

@@ -127,9 +127,9 @@ def test_report_names_a_successful_round_that_the_model_lacks(start):
     record = world.ledger.objects.pop(record_key)
     world.edit(onRoundFailure="Stop", rounds=2)
     world.reach(2)
-    world.start_sites()
-    world.run_until(lambda: world.pointer.has_ended)
     world.ledger.objects[record_key] = record
+    world.start_sites()
+    world.run_until(lambda: 2 in world.ledger.counted)
     assert report_of(world).warnings == ()
     world.edit(rounds=3)
     (warning,) = report_of(world).warnings
