@@ -28,7 +28,7 @@ def test_checks_name_the_pools(minio, study):
 def test_series_names_a_pool_that_was_added(minio, study):
     """Each write of the pointer fails by chance, so it takes some rounds until four do in a row."""
     study.init(1, "--members north,south --rounds 100")
-    study.command("invite series.yaml --all").succeed()
+    study.command("invite series.yaml --all --insecure").succeed()
     runner = study.command("run series.yaml")
     study.join("north")
     study.join("south")

@@ -24,7 +24,7 @@ def start_series(study, rounds):
     series = study.init(1, f"--members north,south --rounds {rounds}")
     pointer = series["spec"]["pointer"]["key"]
     endpoint = f"--endpoint {study.federation.endpoint}"
-    study.command("invite series.yaml north").succeed()
+    study.command("invite series.yaml north --insecure").succeed()
     runner = study.command("run series.yaml")
     study.join("north")
     study.join("south", f"s3://{study.name}/{pointer} {endpoint} --client south")

@@ -54,7 +54,7 @@ def strand_uploads(minio):
 
 def test_series_finishes_although_its_sites_uploads_are_stuck(minio, study):
     series = study.init(52, "--members north,south --rounds 2")
-    study.command("invite series.yaml --all").succeed()
+    study.command("invite series.yaml --all --insecure").succeed()
     minio.stop(4)
     runner = study.command("run series.yaml")
     study.join("north")
@@ -81,7 +81,7 @@ def test_runner_replaces_a_stuck_upload_that_no_put_can_replace(minio, study):
     series["spec"]["maxRequestMiB"] = 8
     series["spec"]["template"]["updates"]["deadlineSeconds"] = 30
     study.save(series)
-    study.command("invite series.yaml --all").succeed()
+    study.command("invite series.yaml --all --insecure").succeed()
     minio.stop(4)
     runner = study.command("run series.yaml")
     site = study.join("north")

@@ -119,7 +119,7 @@ def start_series(company):
     template["store"]["publicEndpoint"] = company.minio.endpoint
     template["function"] = {"memoryMiB": 128, "maxConcurrency": 2}
     study.save(series)
-    study.command("invite series.yaml --all").succeed()
+    study.command("invite series.yaml --all --insecure").succeed()
     company.namespace.apply(series)
     for name in SITES:
         study.join(name)

@@ -12,6 +12,8 @@ from support.e2e.series import Series
 from support.e2e.waiting import wait_for
 from support.invitation_secrets import empty_secret, invitation_in, with_secrets
 
+from gradsharding.kube.invitations.shielding import INSECURE
+
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
 UNUSABLE = "InvitationSecretUnusable"
@@ -71,7 +73,13 @@ def test_secrets_are_filled_as_permitted_and_survive_apply(
     counts = {"updates_minCount": 2, "updates_maxCount": None}
     members = with_secrets(["north", "south"])
     series = Series(place, federation, "invited", counts, members=members, rounds=1, suspend=True)
-    reported = wait_for("the warning", warnings)
+    # The tests' store is at an IP address, without HTTPS.
+    wait_for("the refusal", lambda: INSECURE in warnings().get(UNUSABLE, ""))
+    assert (held("north"), held("south")) == (None, None)
+    place.kubectl("annotate", "aggseries", "invited", f"{INSECURE}=true")
+    wait_for("the invitation", lambda: held("north"))
+    wait_for("the end of the refusal", lambda: INSECURE not in warnings()[UNUSABLE])
+    reported = warnings()
     assert list(reported) == [UNUSABLE]
     assert "for-south" in reported[UNUSABLE]
     assert "rbac.invitationSecrets" in reported[UNUSABLE]
@@ -94,6 +102,14 @@ def test_secrets_are_filled_as_permitted_and_survive_apply(
         # With a slow API server, the operator writes the Secrets in several turns.
         wait_for("the new key", lambda: root_keys()[0] in held("north").url)
         assert held("north").token == north.token
+
+        place.kubectl("annotate", "aggseries", "invited", f"{INSECURE}-")
+        place.kubectl("delete", "secret", "for-south")
+        place.apply(empty_secret("for-south"))
+        series.manifest["spec"]["rounds"] = 3
+        place.apply(series.manifest)
+        wait_for("the refusal", lambda: "minio-policy" in warnings().get(UNUSABLE, ""))
+        assert held("south") is None
 
     assert {call.verb for call in recorder.calls if call.resource == "secrets"} == {"get", "patch"}
     shown = place.kubectl("get", "aggseries,events", "-o", "json").stdout

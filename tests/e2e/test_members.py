@@ -1,5 +1,6 @@
 """Series with members on Knative. Sites are ``join`` processes that have only an invitation."""
 
+import json
 import sys
 
 import pytest
@@ -53,6 +54,24 @@ def test_sites_need_one_file_for_the_life_of_a_series(coordinator, federation, t
     coordinator.namespace.kubectl("delete", "aggseries", coordinator.name)
     wait_for("the removal of the gauges", lambda: not coordinator.gauges())
     wait_for("the cleanup", lambda: coordinator.namespace.round(f"{coordinator.name}-8") is None)
+
+
+def test_member_reads_nothing_of_the_other_updates(coordinator, federation, tmp_path):
+    bucket = federation.bucket
+    bucket.put(MODEL.format(round=0), safetensors.numpy.save({"w": START}))
+    deliver(bucket, "north", 1)
+    other = safetensors.numpy.save({"w": START + 1}, metadata={"num_examples": "10"})
+    bucket.put("sites/1/updates/south.safetensors", other)
+    coordinator.apply(["north", "south"], 1)
+    coordinator.invite("north", tmp_path / "north.json", 3600)
+    coordinator.start()
+    coordinator.wait_until_finished()
+
+    url = json.loads((tmp_path / "north.json").read_text())["url"]
+    reads = urllib3.request("GET", url).json()["urls"]["reads"]
+    seen = b"".join(urllib3.request("GET", read["url"]).data for read in reads)
+    assert bucket.etag("sites/1/updates/north.safetensors").encode() in seen
+    assert bucket.etag("sites/1/updates/south.safetensors").encode() not in seen
 
 
 @pytest.mark.soak  # tests/integration/kube/loop covers the logic.

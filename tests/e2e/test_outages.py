@@ -49,7 +49,7 @@ class Study:
         outages.route(series)
         series["spec"]["template"]["function"] = {"timeoutSeconds": FUNCTION_TIMEOUT_SECONDS}
         (self._folder / "series.yaml").write_text(yaml.safe_dump(series))
-        self._run("invite series.yaml --all")
+        self._run("invite series.yaml --all --insecure")
         self._stack.callback(self._stop)
         for name, site in self.sites.items():
             (self._folder / f"{name}.json").rename(site.file)

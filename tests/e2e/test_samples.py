@@ -17,6 +17,7 @@ import safetensors.numpy
 from e2e.conftest import environment, root_keys, stores
 from support.chart import ROOT, flags
 from support.cluster import kubectl
+from support.e2e.coordinator import PLAIN_HTTP
 from support.e2e.namespace import Namespace
 from support.e2e.operator_process import FUNCTION_CPU
 from support.e2e.release import Release, image
@@ -151,6 +152,10 @@ def copy_federation(checkout, store, bucket):
     }
     settings = folder / "kustomization.yaml"
     settings.write_text(edited(settings.read_text(), changes))
+    # Unlike the sample's store, that of the tests is at an IP address, without HTTPS.
+    series = folder / "series.yaml"
+    annotated = f"metadata:\n  annotations: {json.dumps(PLAIN_HTTP)}\n  name: handwriting\n"
+    series.write_text(edited(series.read_text(), {"metadata:\n  name: handwriting\n": annotated}))
 
 
 def test_federation_trains_the_same_model_as_simulate(shell, place, store, federation, tmp_path):

@@ -74,7 +74,7 @@ def invite(runner, store, monkeypatch):
     """Invite north as the coordinator would, without the delay of starting a process."""
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", store.keys[0])
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", store.keys[1])
-    return lambda **options: sdk.invite(runner.file, "north", **options).invitation
+    return lambda **options: sdk.invite(runner.file, "north", insecure=True, **options).invitation
 
 
 def assert_finishes(site, value):

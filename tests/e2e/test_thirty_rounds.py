@@ -114,7 +114,7 @@ def upload_urls(series, folder):
     file.write_text(yaml.safe_dump(series))
     names = [f"client-{number}" for number in range(CLIENTS)]
     subprocess.run(
-        [*CLI, "upload-urls", str(file), *names, "--dir", str(folder / "urls"), "--hours", "1"],
+        [*CLI, "upload-urls", str(file), *names, "--dir", str(folder / "urls"), "--hours", "1", "--insecure"],
         check=True, timeout=60,
     )  # fmt: skip
     return folder / "urls"

@@ -49,7 +49,8 @@ class CliRunner:
             self._process.wait()
 
     def invite(self, member, file, seconds):
-        options = ("-o", str(file), "--hours", str(seconds / 3600))
+        # Scenarios also run on Ceph, and as MinIO's root user.
+        options = ("-o", str(file), "--hours", str(seconds / 3600), "--insecure")
         status, _, err = self._desk.call("invite", str(self.file), member, *options)
         assert status == 0, err
 

@@ -62,7 +62,9 @@ class Study(ExitStack):
         place = f"s3://{bucket}/digits/"
         arguments = "init", "--flower", APP, place, "--members", ",".join(MEMBERS), *options
         self.finish(self._start(arguments, self._store_access | app_variables()))
-        self.finish(self._start(("invite", "series.yaml", "--all"), self._store_access))
+        self.finish(
+            self._start(("invite", "series.yaml", "--all", "--insecure"), self._store_access)
+        )
 
     def start_coordinator(self):
         """Start ``run``, which can import neither Flower nor PyTorch."""

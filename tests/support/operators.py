@@ -26,6 +26,7 @@ from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding.platforms.knative.service import PodSettings
 from gradsharding.rounds.state.output import read_output
 from gradsharding.rounds.state.timing import Timing
+from gradsharding.store.checks.shielding import Shielding
 from gradsharding_reducer.invocation.cancellation import Cancellation
 
 MIN_PART = 4096
@@ -214,7 +215,7 @@ class OperatorThread:
                 "choose_platform": self._choose_platform,
                 "resolve": lambda host: [],
                 "check_store": lambda bucket, prefix: None,
-                "check_shielding": lambda bucket, folder: (),
+                "check_shielding": lambda bucket, folder: Shielding(),
                 "clock": world.now,
                 "timing": timing or world.timing,
                 "round_timing": Timing(0.05, 0.05, 0.05, 0.001),

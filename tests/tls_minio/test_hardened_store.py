@@ -38,7 +38,7 @@ with Site(model, "west.json", state_dir="west") as site:
 def begin(study, rounds, members="north,south"):
     """Start ``run``, north with an invitation, and south with the store's keys."""
     series = study.init(1, f"--members {members} --rounds {rounds}")
-    study.command("invite series.yaml --all").succeed()
+    study.command("invite series.yaml --all --insecure").succeed()
     runner = study.command("run series.yaml")
     pointer = f"s3://{study.name}/{series['spec']['pointer']['key']}"
     study.join("north")
@@ -75,7 +75,7 @@ def test_series_outlasts_an_expiry_and_a_default_certificate(start):
 def test_wrong_ca_fails_at_once(start):
     minio, study = start()
     study.init(1, "--members north,south --rounds 1")
-    study.command("invite series.yaml --all").succeed()
+    study.command("invite series.yaml --all --insecure").succeed()
     minio.bundle.write_text(Authority("other").pem)
     for process in (study.command("run series.yaml"), study.join("north")):
         assert process.child.wait(120) == 4

@@ -24,6 +24,14 @@ FileOrTrial = Annotated[
         metavar="PATH", help="Resource file of a round or a series, or the folder of a trial."
     ),
 ]
+Insecure = Annotated[
+    bool,
+    typer.Option(
+        "--insecure",
+        help="Accept a store on which sites could reach each other's objects, or plain HTTP "
+        "outside a private network.",
+    ),
+]
 Json = Annotated[
     bool, typer.Option("--json", help="Print the result as one JSON object on stdout.")
 ]

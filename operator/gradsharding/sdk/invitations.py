@@ -1,6 +1,5 @@
 """Invite a member to a series, with a file that stays valid for as long as a runner renews it."""
 
-import ipaddress
 import json
 import os
 import tempfile
@@ -10,7 +9,6 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TextIO
-from urllib.parse import urlsplit
 
 from gradsharding.api.fields import describe_value
 from gradsharding.api.series import SeriesSpec
@@ -22,6 +20,7 @@ from gradsharding.members.signing import credentials_warnings
 from gradsharding.reason import WarningCode
 from gradsharding.sdk.inspection.gateway import gateway_warnings
 from gradsharding.sdk.session.arguments import (
+    InsecureStore,
     UsageError,
     check_range,
     check_url_file,
@@ -31,7 +30,7 @@ from gradsharding.sdk.session.connections import CheckTarget
 from gradsharding.sdk.session.resources import Resource, read_series
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.series.access import MemberServices
-from gradsharding.store.checks.shielding import shielding_warnings
+from gradsharding.store.checks.shielding import Shielding, examine_shielding, is_local
 
 _MAX_HOURS = 168
 _MIN_HOURS = 0.002
@@ -49,7 +48,8 @@ class InviteResult:
         expires: The Unix time by which the site must first use it. None if temporary credentials
             of unknown expiration signed it.
         replaced: The number of earlier invitations that were revoked.
-        warnings: `MembersNotShielded` if a member could copy or overwrite the objects of others.
+        warnings: `MembersNotShielded` if a member could reach the objects of others, or if
+            updates would travel unencrypted.
             `ShortLivedCredentials` if the signing credentials may end within a day.
             `UpkeepFailed` if the runner could not be told of the invitation.
             `LocalInvitation` if it was signed for a port-forward, which no site can reach.
@@ -70,6 +70,7 @@ def invite(
     output: str | os.PathLike[str] | None = None,
     hours: float = 168,
     replace: bool = False,
+    insecure: bool = False,
     endpoint: str | None = None,
     profile: str | None = None,
 ) -> InviteResult:
@@ -84,6 +85,8 @@ def invite(
         hours: The lifetime of each URL, from 0.002 to 168. At least 0.01 if the series has ended
             or is suspended.
         replace: Revoke the member's earlier invitation. Otherwise, both give the same access.
+        insecure: Issue a first invitation even if members could reach each other's objects, or
+            would use plain HTTP outside a private network.
         endpoint: Overrides the store's URL. Members use `store.publicEndpoint` if it is set.
         profile: The AWS profile to sign with. Defaults to the standard credential lookup.
 
@@ -94,10 +97,11 @@ def invite(
         ResourceError: The resource is unreadable or invalid, or the pointer is another series'.
         StoreError: The store is unreachable or rejects the credentials.
         UsageError: An argument is invalid, the name is not a member, the series has no pointer,
-            or the file cannot be created.
+            the file cannot be created or holds something else, or the store is insecure.
     """
     runtime = Runtime(profile, endpoint)
-    return execute_invite(read_series(series), member, runtime, output, hours, replace)
+    resource = read_series(series)
+    return execute_invite(resource, member, runtime, output, hours, replace, insecure=insecure)
 
 
 def execute_invite(
@@ -108,6 +112,7 @@ def execute_invite(
     hours: float,
     replaces: bool,
     *,
+    insecure: bool,
     checks_gateway: bool = True,
 ) -> InviteResult:
     """Issue an invitation for the SDK or the CLI."""
@@ -137,8 +142,15 @@ def execute_invite(
             )
         target = CheckTarget.of_round(first, runtime)
         bench = runtime.open_bench(target, runtime.profile)
-        warnings = shielding_warnings(bench)
-        is_direct = target.endpoint is None or _is_local(target.endpoint)
+        shielding = examine_shielding(bench)
+        fault = shielding.fault(first.store.public_endpoint or target.endpoint)
+        if fault and not insecure:
+            # Refusing a renewal would stop a site, or keep a leaked invitation valid.
+            if not (replaces or access.has_invited(member)):
+                raise InsecureStore(fault, is_cli=runtime.is_cli)
+            shielding = Shielding(fault)
+        warnings = shielding.warnings
+        is_direct = target.endpoint is None or is_local(target.endpoint)
         if checks_gateway and (first.store.public_endpoint or not is_direct):
             warnings += gateway_warnings(series, bench)
         warnings += _port_forward_warnings(first, runtime)
@@ -157,7 +169,7 @@ def _port_forward_warnings(spec: RoundSpec, runtime: Runtime) -> tuple[ModelWarn
     store = spec.store
     if store.public_endpoint or not store.endpoint or not runtime.endpoint:
         return ()
-    if _is_local(store.endpoint) or not _is_local(runtime.endpoint):
+    if is_local(store.endpoint) or not is_local(runtime.endpoint):
         return ()
     message = (
         f"the invitation is for {runtime.endpoint}, which only this machine can reach. Set "
@@ -166,15 +178,6 @@ def _port_forward_warnings(spec: RoundSpec, runtime: Runtime) -> tuple[ModelWarn
         "again. In a cluster, you can give the member a secretName instead"
     )
     return (ModelWarning(WarningCode.LOCAL_INVITATION, message),)
-
-
-def _is_local(endpoint: str) -> bool:
-    host = urlsplit(endpoint).hostname or ""
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return host == "localhost" or host.endswith(".localhost")
-    return address.is_loopback or address.is_unspecified
 
 
 @contextmanager

@@ -168,6 +168,10 @@ class MemberServices:
         """Return how long it may take a runner to find a new invitation."""
         return self._keeper.poll_seconds(self._reader.read())
 
+    def has_invited(self, member: str) -> bool:
+        """Check whether a member has an invitation that was not revoked, even an expired one."""
+        return self._keeper.has_invitations(member)
+
     def invite(self, member: str, lifetime: int, replaces: bool) -> Issued:
         """Issue an invitation that works at once; see ``AccessKeeper.invite``."""
         pointer = self._reader.read()

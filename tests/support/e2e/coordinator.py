@@ -9,6 +9,9 @@ from support.e2e.waiting import wait_for
 from support.member_scenario import PATIENCE, series_spec
 from support.metrics import series_gauges
 
+PLAIN_HTTP = {"gradsharding.dev/insecure": "true"}
+"""The annotations for invitations to the test cluster's store, which has no certificate."""
+
 
 class Coordinator:
     """Manages one series with kubectl and ``invite``; a ``Runner`` of the member scenario."""
@@ -29,7 +32,8 @@ class Coordinator:
         spec = series_spec(self.federation.name, store, members, rounds, **self.changes)
         spec["template"]["updates"] |= updates
         head = {"apiVersion": "gradsharding.dev/v1alpha1", "kind": "AggregationSeries"}
-        self.file.write_text(json.dumps(head | {"metadata": {"name": self.name}, "spec": spec}))
+        metadata = {"name": self.name, "annotations": PLAIN_HTTP}
+        self.file.write_text(json.dumps(head | {"metadata": metadata, "spec": spec}))
         self._record_reports()
         self.namespace.kubectl("apply", "-f", str(self.file))
 
@@ -43,7 +47,7 @@ class Coordinator:
         self._is_running = False
 
     def invite(self, member, file, seconds):
-        options = ["-o", file, "--hours", str(seconds / 3600), "--json"]
+        options = ["-o", file, "--hours", str(seconds / 3600), "--json", "--insecure"]
         access, secret = self.federation.store.keys
         environment = os.environ | {"AWS_ACCESS_KEY_ID": access, "AWS_SECRET_ACCESS_KEY": secret}
         done = subprocess.run(

@@ -82,7 +82,9 @@ def invite_members(series, folder):
 
     files = [Path(folder) / f"{name}.json" for name in NAMES]
     for name, file in zip(NAMES, files, strict=True):
-        invite(series, name, output=file)
+        # Test clusters' stores use plain HTTP. Earlier releases lack ``insecure``, but every release
+        # lets a replacement pass.
+        invite(series, name, output=file, replace=True)
     return files
 
 

@@ -11,7 +11,7 @@ from support.fake_minio import EXTRACTION, TRAILER, as_minio
 from support.series_kit import series
 
 from gradsharding.documents.invitation import Invitation, Revocation, parse_access
-from gradsharding.errors import StoreUnreachable
+from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.store.checks import Bench
 from gradsharding.store.credentials import Credentials
 from gradsharding.store.wire.connections import redact_signed_urls
@@ -25,6 +25,7 @@ def invite(bucket, wired, command, tmp_path, monkeypatch):
         wired["open_bench"] = lambda place, _: Bench(bucket, place.folder, web, bucket.put, bucket)
 
         def run(*arguments, **changes):
+            changes.setdefault("template", {"store": {"endpoint": "http://store.svc:9000"}})
             resource = series(**{"members": [{"name": "north"}, {"name": "south"}], **changes})
             del resource["spec"]["template"]["updates"]["maxCount"]
             (tmp_path / "series.yaml").write_text(json.dumps(resource))
@@ -75,26 +76,80 @@ def test_temporary_credentials_cause_a_warning(invite, bucket):
     assert "long-lived" in err
 
 
-def test_store_whose_urls_copy_causes_a_warning(invite, bucket):
+def let_urls_copy(bucket):
     def copy(op, key):
         if op == "http PUT":
             bucket.put(key, bucket.get(key.replace("/own", "/another")))
 
     bucket.store.after = copy
-    status, out, err = invite("north", "--json")
-    assert (status, json.loads(out)["warnings"][0]["code"]) == (0, "MembersNotShielded")
+
+
+def warning_codes(out):
+    return [warning["code"] for warning in json.loads(out)["warnings"]]
+
+
+def test_store_whose_urls_copy_is_refused_unless_it_is_accepted(invite, bucket, tmp_path):
+    let_urls_copy(bucket)
+    status, _, err = invite("north")
+    assert (status, list(bucket.list("")), list(tmp_path.glob("north*"))) == (2, [], [])
     assert "urls-copy-nothing" in err
+    assert "--insecure" in err
+    status, out, _ = invite("north", "--json", "--insecure")
+    assert (status, warning_codes(out)) == (0, ["MembersNotShielded"])
 
 
-@pytest.mark.parametrize(("denied", "warns"), [([], True), ([TRAILER, EXTRACTION], False)])
-def test_minio_without_its_policy_causes_a_warning(invite, wired, denied, warns):
+def test_renewal_and_replacement_are_never_refused(invite, bucket, tmp_path):
+    invite("south", "-o", "leaked.json")
+    let_urls_copy(bucket)
+    assert invite("--all")[0] == 2
+    assert [file.name for file in tmp_path.glob("*th.json")] == ["south.json"]
+    for options in ([], ["--replace"]):
+        status, out, _ = invite("south", "--json", *options)
+        assert (status, warning_codes(out)) == (0, ["MembersNotShielded"])
+    assert fetch(tmp_path / "leaked.json") == Revocation("south", "replaced")
+
+
+def test_check_that_cannot_run_only_warns(invite, bucket):
+    def deny(operation, key):
+        if operation == "put" and ".doctor/" in key:
+            raise StoreRefused("denied", "AccessDenied")
+
+    bucket.store.before = deny
+    status, out, _ = invite("north", "--json")
+    assert (status, warning_codes(out)) == (0, ["MembersNotShielded"])
+
+
+@pytest.mark.parametrize(
+    ("denied", "expected"), [([], 2), ([TRAILER], 2), ([TRAILER, EXTRACTION], 0)]
+)
+def test_minio_without_its_policy_is_refused(invite, wired, denied, expected):
     open_bench = wired["open_bench"]
     wired["open_bench"] = lambda *arguments: as_minio(open_bench(*arguments), denied)
-    status, out, err = invite("north", "--json")
-    codes = [warning["code"] for warning in json.loads(out)["warnings"]]
-    assert status == 0
-    assert ("MembersNotShielded" in codes) == warns
-    assert ("docs/policies/minio.json" in err) == warns
+    status, _, err = invite("north")
+    assert (status, "docs/policies/minio.json" in err) == (expected, bool(expected))
+
+
+@pytest.mark.parametrize(
+    ("address", "is_refused"),
+    [
+        ("http://store.test:9000", True),
+        ("http://10.0.0.7:9000", True),
+        ("http://[fd00::7]:9000", True),
+        ("http://store.svc.test", True),
+        ("https://store.test", False),
+        ("http://127.0.0.2:9000", False),
+        ("http://[::1]:9000", False),
+        ("http://minio:9000", False),
+        ("http://minio.storage.svc:9000", False),
+        ("http://minio.storage.svc.cluster.local:9000", False),
+        ("http://host.docker.internal:9000", False),
+    ],
+)
+def test_plain_http_is_refused_outside_a_private_network(invite, address, is_refused):
+    template = {"store": {"publicEndpoint": address}}
+    status, _, err = invite("north", template=template)
+    assert (status, "publicEndpoint" in err) == (2 * is_refused, is_refused)
+    assert invite("north", "--insecure", template=template)[0] == 0
 
 
 @pytest.mark.parametrize(

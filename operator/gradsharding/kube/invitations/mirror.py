@@ -8,6 +8,7 @@ the operator may stop at any request. The invariants are:
   that has missed a removal would otherwise hand the member a new invitation.
 - A Secret that the spec no longer names is left alone, so that its site can read the notice.
 - A Secret that cannot be written holds up neither the others nor the series.
+- A refusal keeps an empty Secret empty, but never stops a renewal or a replacement.
 """
 
 import logging
@@ -80,6 +81,14 @@ class SecretMirror:
         self._series: SeriesSpec | None = None
         self._targets: dict[str, _Target] = {}
         self._is_confirmed = False
+        self._refusal = ""
+
+    def withhold(self, refusal: str) -> None:
+        """Fill no empty Secret for this reason, or all again without one. No requests."""
+        if refusal != self._refusal:
+            for target in self._targets.values():
+                target.due = 0.0
+        self._refusal = refusal
 
     def adopt(self, series: SeriesSpec) -> None:
         """Take the spec of a reconciliation. No requests.
@@ -159,6 +168,8 @@ class SecretMirror:
             copy = copy_in(secret)
             if copy is not None and not copy.is_outdated(delivery, self._clock()):
                 return copy
+            if copy is None and self._refusal:
+                raise Unusable(self._refusal)
             if not self._is_confirmed:
                 await self._confirm_spec()
                 self._is_confirmed = True

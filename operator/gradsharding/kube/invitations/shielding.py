@@ -2,47 +2,65 @@
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from gradsharding.api.series import SeriesSpec
-from gradsharding.errors import ModelWarning, StoreError
+from gradsharding.errors import StoreError
 from gradsharding.store import Bucket
+from gradsharding.store.checks.shielding import Shielding
 from gradsharding.threads import in_thread
 
 log = logging.getLogger(__name__)
 
-CheckShielding = Callable[[Bucket, str], tuple[ModelWarning, ...]]
+CheckShielding = Callable[[Bucket, str], Shielding]
 """Checks a bucket with test objects in a folder. Raises StoreError."""
 
 RETRY_SECONDS = 600.0
+INSECURE = "gradsharding.dev/insecure"
+
+
+def accepts_insecure_store(body: Mapping[str, Any]) -> bool:
+    """Check whether a series has the annotation that stands for ``invite --insecure``."""
+    return (body["metadata"].get("annotations") or {}).get(INSECURE) == "true"
 
 
 class ShieldingCheck:
     """Checks each connection and key once. Only a check that did not pass is repeated."""
 
     def __init__(self, check: CheckShielding, monotonic: Callable[[], float]) -> None:
-        self.warnings: tuple[ModelWarning, ...] = ()
+        self.result = Shielding()
         self._check = check
         self._monotonic = monotonic
         self._checked: tuple[Bucket, int] | None = None
         self._due = 0.0
 
+    @property
+    def was_tried(self) -> bool:
+        """Whether a check has been attempted."""
+        return self._checked is not None
+
+    def refusal(self, endpoint: str) -> str:
+        """Say why no member may get its first invitation for this address, if so."""
+        fault = self.result.fault(endpoint)
+        return fault and f"{fault}. To accept that, annotate the series with {INSECURE}=true"
+
     async def run_if_due(self, series: SeriesSpec, output: Bucket, rotations: int) -> None:
-        """Update ``warnings``. ``rotations`` counts the changes of the bucket's keys."""
+        """Update ``result``. ``rotations`` counts the changes of the bucket's keys."""
         if (output, rotations) == self._checked and self._monotonic() < self._due:
             return
         self._checked = (output, rotations)
         self._due = self._monotonic() + RETRY_SECONDS
         folder = f"{series.output_key(series.first_round)}.doctor/"
         try:
-            self.warnings = await in_thread(lambda: self._check(output, folder))
+            self.result = await in_thread(lambda: self._check(output, folder))
         except StoreError as error:  # the series itself reports a store that stays unusable
             log.info("series %s: cannot check that members are shielded: %s", series.name, error)
             return
-        if not self.warnings:
+        if not self.result.problem:
             self._due = math.inf
 
     def forget(self) -> None:
         """Drop the result, because the operator no longer invites any member."""
-        self.warnings = ()
+        self.result = Shielding()
         self._checked = None

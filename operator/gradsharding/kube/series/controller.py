@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.errors import GradsShardingError
+from gradsharding.kube.invitations.shielding import accepts_insecure_store
 from gradsharding.kube.rounds.orphans import series_of
 from gradsharding.kube.rounds.status import owner_of
 from gradsharding.kube.rounds.write_guard import is_missing_bucket
@@ -41,7 +42,8 @@ _UNREAD_METADATA = ("resourceVersion", "managedFields", "finalizers")
 @dataclass(slots=True)
 class _Worker:
     reconciler: SeriesReconciler
-    generation: int
+    version: tuple[int, bool]
+    """The generation, and the only annotation that matters."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[None] | None = None
     is_over: bool = False
@@ -85,15 +87,15 @@ class SeriesController:
         if self._gauges is not None:
             self._gauges.note(body)
         uid = body["metadata"]["uid"]
-        generation = body["metadata"]["generation"]
+        version = body["metadata"]["generation"], accepts_insecure_store(body)
         worker = self._workers.get(uid)
         if worker is None:
             if is_over(body) and "members" not in body.get("spec", {}):
                 return
-            worker = self._workers[uid] = _Worker(self._make(body), generation)
+            worker = self._workers[uid] = _Worker(self._make(body), version)
             worker.task = asyncio.create_task(self._run(uid, worker))
-        elif worker.generation != generation:
-            worker.generation = generation
+        elif worker.version != version:
+            worker.version = version
             worker.changed.set()
         worker.is_over = is_over(body)
         worker.blocking_reason = blocking_reason_of(body)

@@ -21,6 +21,14 @@ class UsageError(GradsShardingError, ValueError):
     """An argument is invalid or conflicts with another one. The message names the argument."""
 
 
+class InsecureStore(UsageError):
+    """Sites are not given access, because the store would expose their updates."""
+
+    def __init__(self, fault: str, *, is_cli: bool) -> None:
+        override = "--insecure" if is_cli else "insecure=True"
+        super().__init__(f"No URLs were issued, because {fault}. To accept that, pass {override}.")
+
+
 def check_text(name: str, value: object, rules: Sequence[Rule] = ()) -> None:
     """Raise UsageError unless the value is None or a string that satisfies the rules.
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from gradsharding.errors import StoreError, StoreUnreachable
 from gradsharding.store.checks import minio_policy, objects, uploads, urls
-from gradsharding.store.checks.bench import Bench, Broken, Fact, Inconclusive, Untried
+from gradsharding.store.checks.bench import Bench, Broken, Exposed, Fact, Inconclusive, Untried
 from gradsharding.store.clock import SKEW_FIX
 from gradsharding.store.preflight import CEPH_VERSIONING_FIX
 
@@ -146,12 +146,14 @@ class Finding:
         result: Whether it passed, failed or was skipped.
         saw: What the store did, or why the check was skipped.
         mend: The suggested fix. Empty if ``saw`` is an error message that already includes one.
+        is_exposed: Whether the store was seen to let one site reach the objects of another.
     """
 
     fact: Fact
     result: Result
     saw: str = ""
     mend: str = ""
+    is_exposed: bool = False
 
     @property
     def prevents(self) -> bool:
@@ -216,7 +218,8 @@ def _run_check(fact: Fact, bench: Bench) -> Finding:
     except Untried as error:
         return Finding(fact, Result.UNTRIED, str(error))
     except Broken as error:
-        return Finding(fact, Result.BROKEN, str(error), error.mend or fact.mend)
+        mend = error.mend or fact.mend
+        return Finding(fact, Result.BROKEN, str(error), mend, isinstance(error, Exposed))
     except urllib3.exceptions.HTTPError:
         return Finding(fact, Result.BROKEN, "a request to a presigned URL got no response", _REACH)
     except StoreError as error:

@@ -47,6 +47,10 @@ class Inconclusive(Broken):
     """A transient failure interrupted the check. It counts as broken only if it persists."""
 
 
+class Exposed(Broken):
+    """The store has accepted a request with which one site could reach the objects of another."""
+
+
 class Untried(Exception):
     """The check was skipped. The message gives the reason."""
 

@@ -8,7 +8,7 @@ not try the flaws: it sends one ordinary, validly signed upload of each kind, an
 
 from __future__ import annotations
 
-from gradsharding.store.checks.bench import LIFETIME, Bench, Untried, same
+from gradsharding.store.checks.bench import LIFETIME, Bench, Exposed, Untried, same
 
 _TRAILER_HEADERS = {
     "content-encoding": "aws-chunked",
@@ -30,14 +30,20 @@ def risky_uploads_are_denied(bench: Bench) -> None:
     same("the status of an ordinary upload", _status(bench, b"x", {}), 200)
 
     status = _status(bench, _TRAILER_BODY, _TRAILER_HEADERS)
-    same("MinIO's status for an upload with an unsigned trailer", status, 403)
+    _require_denial("MinIO's status for an upload with an unsigned trailer", status)
 
     extraction = {
         "x-amz-meta-snowball-auto-extract": "true",
         "x-amz-meta-minio-snowball-prefix": bench.prefix,
     }
     status = _status(bench, _EMPTY_TAR, extraction)
-    same("MinIO's status for an archive to extract", status, 403)
+    _require_denial("MinIO's status for an archive to extract", status)
+
+
+def _require_denial(what: str, status: int) -> None:
+    if status == 200:
+        raise Exposed(f"{what} is 200, not 403")
+    same(what, status, 403)
 
 
 def _is_minio(bench: Bench) -> bool:

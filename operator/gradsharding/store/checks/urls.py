@@ -5,7 +5,16 @@ from __future__ import annotations
 import time
 from datetime import timedelta
 
-from gradsharding.store.checks.bench import LIFETIME, Bench, Broken, md5, one_of, same, stored_etag
+from gradsharding.store.checks.bench import (
+    LIFETIME,
+    Bench,
+    Broken,
+    Exposed,
+    md5,
+    one_of,
+    same,
+    stored_etag,
+)
 from gradsharding.store.clock import describe_skew
 
 
@@ -55,7 +64,7 @@ def url_cannot_copy(bench: Bench) -> None:
     url = bucket.presign_put(f"{prefix}own", LIFETIME)
     bench.request("PUT", url, headers={"x-amz-copy-source": f"/{bucket.name}/{prefix}another"})
     if bucket.get(f"{prefix}own") == b"another's":
-        raise Broken("a presigned PUT with x-amz-copy-source copies another object")
+        raise Exposed("a presigned PUT with x-amz-copy-source copies another object")
 
 
 def url_permits_one_request(bench: Bench) -> None:

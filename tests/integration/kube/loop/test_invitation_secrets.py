@@ -9,10 +9,14 @@ import pytest
 from support.invitation_secrets import KEY, TYPE, empty_secret, invitation_in, with_secrets
 from support.kubernetes_mock import NAMESPACE, ROUNDS, SERIES
 from support.member_series import UPDATES, access_document, invite, members
-from support.operator_series import Training
+from support.operator_series import FEDAVG, Training
 from support.operators import FAST
 
-from gradsharding.errors import ModelWarning
+from gradsharding.api.series import parse_series
+from gradsharding.kube.invitations.shielding import INSECURE
+from gradsharding.kube.series.owned_rounds import RESOURCE_FIELDS
+from gradsharding.series.access import MemberServices
+from gradsharding.store.checks.shielding import Shielding
 
 UNUSABLE = "InvitationSecretUnusable"
 
@@ -53,7 +57,7 @@ def test_rounds_cause_no_request_for_secrets_and_no_further_check(world, trainin
 
     def check(_bucket, folder):
         folders.append(folder)
-        return (ModelWarning("MembersNotShielded", "no policy"),)
+        return Shielding("no policy")
 
     create_secrets(world, "12")
     training.send(1, 2)
@@ -72,10 +76,38 @@ def test_rounds_cause_no_request_for_secrets_and_no_further_check(world, trainin
     world.cluster.wait(lambda: not warnings(training), "the end of the warning")
 
 
+@pytest.mark.parametrize("fault", ["no policy", "unencrypted"])
+def test_insecure_store_gets_no_first_invitation_unless_it_is_accepted(world, training, fault):
+    def annotate(value):
+        patch = {"metadata": {"annotations": {INSECURE: value}}}
+        world.cluster.patch(SERIES, NAMESPACE, "digits", patch)
+
+    create_secrets(world, "12")
+    store = {"publicEndpoint": "http://store.test"} if fault == "unencrypted" else {}
+    template = {"updates": UPDATES, "store": FEDAVG["store"] | store}
+    training.apply(members=with_secrets("1"), template=template, suspend=True)
+    shielding = Shielding() if store else Shielding(fault, is_proven=True)
+    world.operator(wiring={"check_shielding": lambda *_: shielding})
+    until_warned(training, fault)
+    assert INSECURE in warnings(training)[UNUSABLE]
+    assert held(world, "1") is None
+
+    annotate("true")
+    first = until_filled(world, "1")
+    annotate(None)
+    training.patch(members=with_secrets("12"))
+    until_warned(training, "for-2")
+    assert held(world, "2") is None
+
+    spec = parse_series({key: training.get()[key] for key in RESOURCE_FIELDS})
+    MemberServices(spec, *(world.bucket,) * 3).invite("1", 3600, replaces=True)
+    world.cluster.wait(lambda: held(world, "1").token != first.token, "the replacement")
+
+
 def test_series_without_secret_names_is_not_checked(world, training):
     calls = []
     training.apply(members=members("12"), template={"updates": UPDATES}, suspend=True)
-    world.operator(wiring={"check_shielding": lambda *arguments: calls.append(arguments) or ()})
+    world.operator(wiring={"check_shielding": lambda *arguments: calls.append(arguments)})
     training.until("Suspended")
     assert calls == []
 
