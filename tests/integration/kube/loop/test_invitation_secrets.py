@@ -101,6 +101,7 @@ def test_insecure_store_gets_no_first_invitation_unless_it_is_accepted(world, tr
 
     spec = parse_series({key: training.get()[key] for key in RESOURCE_FIELDS})
     MemberServices(spec, *(world.bucket,) * 3).invite("1", 3600, replaces=True)
+    training.patch(rounds=7)  # a suspended series would take 30 s to notice
     world.cluster.wait(lambda: held(world, "1").token != first.token, "the replacement")
 
 
