@@ -54,11 +54,15 @@ def adapted(targets=("query", "value"), **options):
     return get_peft_model(classifier(), config)
 
 
+def trainer_of(folder, model, tokenizer, **settings):
+    data = [{**tokenizer(text), "labels": label} for text, label in REVIEWS.items()]
+    arguments = TrainingArguments(str(folder / "run"), **SETTINGS | settings)
+    return Trainer(model, arguments, train_dataset=data, processing_class=tokenizer)
+
+
 def train(series, model, tokenizer):
     """Train without ``max_steps``. The default three epochs have only six steps."""
-    data = [{**tokenizer(text), "labels": label} for text, label in REVIEWS.items()]
-    arguments = TrainingArguments(str(series.folder / "run"), **SETTINGS)
-    trainer = Trainer(model, arguments, train_dataset=data, processing_class=tokenizer)
+    trainer = trainer_of(series.folder, model, tokenizer)
     federate(trainer, steps=8, **series.arguments("north"))
     return trainer.train()
 
@@ -89,8 +93,14 @@ def test_adapter_site_is_refused_until_it_uses_the_series_files(start_series, tm
     (tmp_path / "final.safetensors").write_bytes(series.bucket.get("sites/3/model.safetensors"))
     published = adapted(lora_dropout=0.2).eval()
     load_aggregate(published, tmp_path / "final.safetensors")
-    logits = published(**tokenizer(list(REVIEWS), padding=True, return_tensors="pt")).logits
-    assert logits.argmax(1).tolist() == list(REVIEWS.values())
+    inputs = tokenizer(list(REVIEWS), padding=True, return_tensors="pt")
+    logits = published(**inputs).logits
+    plain = PeftModel.from_pretrained(classifier(), initial, is_trainable=True)
+    untrained = plain.eval()(**inputs).logits
+    trainer_of(tmp_path, plain, tokenizer, max_steps=24).train()
+    expected = plain.eval()(**inputs).logits
+    torch.testing.assert_close(logits, expected)
+    assert not expected.allclose(untrained, atol=1e-3)
 
 
 def test_strict_load_needs_the_order_of_labels(tmp_path):

@@ -427,6 +427,7 @@ class ScriptedSite:
         self._trainer = trainer
         self._stops = stops
         self._weights = SimpleNamespace()
+        self._offer = None
 
     def __enter__(self):
         return self

@@ -141,8 +141,9 @@ class Participant:
         if pointer.model is None:
             return True
         path = files.prepare_download(pointer.model)
-        options = {"config_folder": files.model_folder} if with_config else {}
-        done = self._transfer(partial(self._federation.download, path, tell=tell, **options))
+        config_folder = files.model_folder if with_config else None
+        download = partial(self._federation.download, path, tell=tell, config_folder=config_folder)
+        done = self._transfer(download)
         self._model = done.path
         if pointer.has_ended or self._federation.is_evaluator:
             return True

@@ -188,7 +188,7 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
             raise _NothingToTrain(
                 "SIGTERM arrived before the first step, so this site leaves without a new checkpoint"
             ) from None
-        if self._round is None and site._offer.only_scores:
+        if site._offer is not None and site._offer.only_scores:
             raise _NothingToTrain
         if self._round is None:
             raise _NothingToTrain(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from tokenizers import Tokenizer
+from transformers import PreTrainedTokenizerFast
 
 from gradsharding.errors import SettingsError
 from gradsharding.formats.header import listed
@@ -89,7 +89,7 @@ def check_token_ids(trainer: Trainer, path: str | None) -> None:
     expected: dict[str, int] = {}
     if path is not None:
         with suppress(Exception):  # the library's only error type, also for a newer release's file
-            expected = Tokenizer.from_file(path).get_vocab()
+            expected = PreTrainedTokenizerFast(tokenizer_file=path).get_vocab()
     own = _vocabulary(trainer)
     moved = sorted(token for token in own.keys() & expected.keys() if own[token] != expected[token])
     if moved:
