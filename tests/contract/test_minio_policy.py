@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 from e2e.kind.minio.add_user import add_user
 from support.e2e.federation import Store
+from support.member_scenario import series_spec
 
+from gradsharding import sdk
 from gradsharding.sdk.session.connections import CheckTarget, open_bench
 from gradsharding.store.checks import FACTS, Result, examine
 
@@ -58,6 +60,21 @@ def test_policy_passes_every_check(federation, sign_as_user):
 
 def test_root_user_fails_both_checks(federation):
     assert set(failures(federation, SHIELDS)) == {"urls-copy-nothing", "minio-policy"}
+
+
+def test_sites_get_urls_only_with_the_policy_or_on_request(federation, sign_as_user):
+    spec = series_spec(federation.name, {"endpoint": ENDPOINT}, ["north", "south"], 1)
+    series = federation.manifest("study") | {"kind": "AggregationSeries", "spec": spec}
+    for issue in (lambda: sdk.invite(series, "north"), lambda: sdk.issue_urls(series, ["north"])):
+        with pytest.raises(sdk.UsageError, match="docs/policies/minio.json"):
+            issue()
+    assert list(federation.bucket.list("")) == []
+
+    sdk.invite(series, "south", insecure=True)
+    assert sdk.invite(series, "south", replace=True).replaced == 1
+    sign_as_user()
+    assert sdk.invite(series, "north").warnings == ()
+    assert list(sdk.issue_urls(series, ["north"]).sets) == ["north"]
 
 
 @pytest.mark.parametrize(
