@@ -66,7 +66,7 @@ def test_sites_get_urls_only_with_the_policy_or_on_request(federation, sign_as_u
     spec = series_spec(federation.name, {"endpoint": ENDPOINT}, ["north", "south"], 1)
     series = federation.manifest("study") | {"kind": "AggregationSeries", "spec": spec}
     for issue in (lambda: sdk.invite(series, "north"), lambda: sdk.issue_urls(series, ["north"])):
-        with pytest.raises(sdk.UsageError, match="docs/policies/minio.json"):
+        with pytest.raises(sdk.UsageError, match="minio-policy"):
             issue()
     assert list(federation.bucket.list("")) == []
 

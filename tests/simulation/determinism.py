@@ -179,6 +179,7 @@ def observed_maps(wrap):
 
     product = [module for name, module in sys.modules.items() if name.startswith("gradsharding.")]
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(parallel._Helper, "try_start", lambda _helper: False)
         patch.setattr(ThreadPoolExecutor, "map", pool_map)
         for module in product:
             if module is not parallel and vars(module).get("parallel_map") is parallel_map:

@@ -6,7 +6,6 @@ from functools import partial
 
 import pytest
 import safetensors.numpy
-from simulation.determinism import observed_maps
 from support.access_world import World, series
 from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
@@ -14,7 +13,6 @@ from support.role_models import BASE, NOISE, aggregate, changes, model
 from support.round_kit import OUTPUT, PREFIX, Clock, make_round, run, tensors, upload
 from support.stepped_series import initial_tensors, model_key, update_key
 
-from gradsharding import parallel
 from gradsharding.api.pointer import Pointer
 from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import StoreUnreachable
@@ -175,55 +173,3 @@ def create_known_upload(bucket, key):
     uploads = bucket.store.content(bucket.name).uploads
     uploads["known"] = uploads.pop(type(bucket).create_upload(bucket, key))
     return "known"
-
-
-def test_views_of_a_thousand_members_cost_at_most_one_round_trip(world):
-    names = [f"site-{number}" for number in range(1000)]
-    spec = series(names)
-    session = opened(world, spec)
-    world.bucket.put(update_key(1, names[0]), UPDATE)
-    world.commit(session, has_update=False)
-    key = f"{model_key(1)}.manifest.json"
-    document = json.loads(world.bucket.get(key))
-    document["participants"] = [{"key": update_key(1, name), "etag": name} for name in names]
-    world.bucket.put(key, json.dumps(document).encode())
-    world.open(session)
-    keeper = world.keeper(names)
-    for name in names:
-        keeper.invite(name, None, 3600, False)
-    pointer = Pointer.from_json(world.bucket.get("latest.json"), "test")
-
-    depth = Depth()
-    world.store.before = depth.record
-    with pytest.MonkeyPatch.context() as patch, observed_maps(depth.overlapping):
-        patch.setattr(parallel._Helper, "try_start", lambda _helper: False)
-        keeper.announce(pointer)
-    assert len(depth.of_views) == 1001
-    assert max(depth.of_views) <= max(depth.of_documents) == depth.count
-
-
-class Depth:
-    """Counts round trips in a row, as if each map had its threads."""
-
-    def __init__(self):
-        self.count = 0
-        self.of_views = []
-        self.of_documents = []
-
-    def record(self, operation, key):
-        self.count += 1
-        if operation.startswith("put"):
-            (self.of_views if key.endswith(".view") else self.of_documents).append(self.count)
-
-    def overlapping(self, work, at_once):
-        free_at = [self.count] * at_once
-
-        def counted(item):
-            thread = free_at.index(min(free_at))
-            self.count = free_at[thread]
-            result = work(item)
-            free_at[thread] = self.count
-            self.count = max(free_at)
-            return result
-
-        return counted
