@@ -13,6 +13,7 @@ from datetime import timedelta
 from operator import attrgetter
 from typing import NamedTuple, TypeVar
 
+from gradsharding.abbreviation import format_mib
 from gradsharding.errors import RoundFailed
 from gradsharding.execution.task_budget import CredentialWatch, budget_before_expiry
 from gradsharding.execution.update_urls import UpdateUrls
@@ -228,7 +229,7 @@ def _check_size(task: ReduceTask) -> None:
         extents = sum(len(source.extents) for source in task.sources)
         raise RoundFailed(
             Reason.TASK_TOO_LARGE,
-            f"the task for shard {task.shard} is {size >> 20} MiB, over the limit of "
+            f"the task for shard {task.shard} is {format_mib(size)}, over the limit of "
             f"{MAX_TASK_BYTES >> 20} MiB ({len(task.sources)} updates, {extents} extents, "
             f"{len(task.parts)} parts): {oversized_remedy(task, size, MAX_TASK_BYTES)}",
         )

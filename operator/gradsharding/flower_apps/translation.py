@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from gradsharding.abbreviation import format_bytes
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.flower_apps.initial_model import MODEL_FILE, read_given_model, require_buffers
 from gradsharding.flower_apps.instructions import (
@@ -222,7 +223,7 @@ def _require_memory(
     if size > min(_MAX_REPLY_BYTES, memory / 2 / count):
         reason = (
             f"the strategy {type(run.strategy).__name__} would hold {count} replies of "
-            f"{size / 1e6:,.0f} MB, but each may have 2 GB, and all together half of the memory"
+            f"{format_bytes(size)}, but each may have 2 GB, and all together half of the memory"
         )
         raise needs_method(reason, series.method)
 

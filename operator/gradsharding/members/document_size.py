@@ -6,6 +6,7 @@ full size only after ``maxStaleness`` rounds, when the sites could no longer ren
 
 from datetime import timedelta
 
+from gradsharding.abbreviation import format_mib
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ResourceError
 from gradsharding.members.grants import update_of
@@ -56,7 +57,7 @@ def check_document_size(series: SeriesSpec, updates: Bucket, model_bytes: int) -
         remedy += ", or use credentials without a session token, which every URL contains"
     raise ResourceError(
         f"spec.lateUpdates.maxStaleness is {series.late_updates.max_staleness}, so a member's "
-        f"access document would grow to about {size / 2**20:.0f} MiB ({parts:,} upload URLs for "
+        f"access document would grow to about {format_mib(size)} ({parts:,} upload URLs for "
         f"each of {open_rounds} rounds), but sites read at most {MAX_BODY >> 20} MiB: create the "
         f"series {remedy}"
     )

@@ -21,6 +21,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from gradsharding.abbreviation import format_mib
 from gradsharding.api.fields import describe_value
 from gradsharding.api.platforms import declared
 from gradsharding.api.shares import min_participants
@@ -416,7 +417,7 @@ def _check_headers(plan: Plan) -> None:
     if longest > MODEL_HEADER_LIMIT:
         raise refusal.NoRemedy(
             Reason.MODEL_TOO_LARGE,
-            f"an output would have a header of {longest / memory.MIB:.1f} MiB, over the limit of "
+            f"an output would have a header of {format_mib(longest, 1)}, over the limit of "
             f"{MODEL_HEADER_LIMIT >> 20} MiB: use fewer tensors or shorter names",
         )
 
@@ -445,7 +446,7 @@ def _within_length(plan: Plan, max_bytes: int, best_metric: str | None) -> Plan:
         extents = sum(len(participant.extents) for participant in plan.participants)
         raise RoundFailed(
             Reason.TASK_TOO_LARGE,
-            f"the plan would be {size / memory.MIB:.0f} MiB, over the limit of "
+            f"the plan would be {format_mib(size)}, over the limit of "
             f"{max_bytes >> 20} MiB ({len(plan.participants)} updates with {extents} extents); "
             "use fewer updates (spec.updates.maxCount), "
             "or have all clients save their tensors in the same order",
@@ -485,7 +486,7 @@ def _fit_enlarged_parts(plan: Plan, spec: RoundSpec, tuning: Tuning) -> Plan:
             Reason.METHOD_NEEDS_MEMORY,
             f"{plan.method.name} keeps optimizer state only for aggregated floating-point tensors, "
             f"and the {others} tensors between them enlarge one part of all outputs to "
-            f"{held / memory.MIB:.0f} MiB: {refusal.more_memory(memory_mib)}",
+            f"{format_mib(held)}: {refusal.more_memory(memory_mib)}",
         )
     return replace(plan, sizing=sizing)
 

@@ -142,8 +142,7 @@ class Clients:
     def _run(self, client):
         with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
             series = self._join(client, folder)
-            if hasattr(series, "close"):  # earlier releases have none
-                stack.callback(series.close)
+            stack.callback(series.close)
             while not self._stop.is_set():
                 try:
                     pointer = series.wait(

@@ -2,6 +2,7 @@
 
 import collections
 from collections.abc import Iterable
+from functools import partial
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.core import CounterMetricFamily
@@ -24,77 +25,55 @@ class Metrics:
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
-        self.rounds = Counter(
+        counter = partial(Counter, registry=self.registry)
+        gauge = partial(Gauge, registry=self.registry)
+        histogram = partial(Histogram, registry=self.registry)
+        self.rounds = counter(
             "gradsharding_rounds",
             "Finished rounds, by reason and method.",
             ["succeeded", "reason", "method"],
-            registry=self.registry,
         )
-        self.running = Gauge(
-            "gradsharding_rounds_running", "Unfinished rounds.", registry=self.registry
-        )
-        self.blocked_by_silence = Gauge(
+        self.running = gauge("gradsharding_rounds_running", "Unfinished rounds.")
+        self.blocked_by_silence = gauge(
             "gradsharding_rounds_blocked_by_silence",
             "Rounds that silent sites keep waiting past a deadline.",
-            registry=self.registry,
         )
-        self._blocked = Gauge(
+        self._blocked = gauge(
             "gradsharding_blocked",
             "Rounds, series and operators that cannot proceed, by reason.",
             ["kind", "reason"],
-            registry=self.registry,
         )
         self._blocked_labels: set[tuple[str, str]] = set()
-        self.series = Gauge(
-            "gradsharding_series_running", "Unfinished series.", registry=self.registry
+        self.series = gauge("gradsharding_series_running", "Unfinished series.")
+        self.series_rounds = counter(
+            "gradsharding_series_rounds", "Finished rounds of series, by outcome.", ["outcome"]
         )
-        self.series_rounds = Counter(
-            "gradsharding_series_rounds",
-            "Finished rounds of series, by outcome.",
-            ["outcome"],
-            registry=self.registry,
-        )
-        self.shard_seconds = Histogram(
+        self.shard_seconds = histogram(
             "gradsharding_shard_seconds",
             "Duration in seconds of invocations that responded.",
             ["platform", "method"],
             buckets=(0.25, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 900),
-            registry=self.registry,
         )
-        self.bytes_read = Counter(
-            "gradsharding_read_bytes", "Bytes read by reducers.", registry=self.registry
-        )
-        self.repeated_requests = Counter(
+        self.bytes_read = counter("gradsharding_read_bytes", "Bytes read by reducers.")
+        self.repeated_requests = counter(
             "gradsharding_reducer_repeated_requests",
             "Store requests that reducers repeated, because they failed or lagged.",
-            registry=self.registry,
         )
         self.registry.register(_LaggedRequests())
-        self.retries = Counter(
-            "gradsharding_retries",
-            "Invocations without a usable result, by cause.",
-            ["cause"],
-            registry=self.registry,
+        self.retries = counter(
+            "gradsharding_retries", "Invocations without a usable result, by cause.", ["cause"]
         )
-        self.active = Gauge(
-            "gradsharding_invocations_active", "Invocations in flight.", registry=self.registry
+        self.active = gauge("gradsharding_invocations_active", "Invocations in flight.")
+        self.queued = gauge(
+            "gradsharding_reconciliations_queued", "Reconciliations that wait for their turn."
         )
-        self.queued = Gauge(
-            "gradsharding_reconciliations_queued",
-            "Reconciliations that wait for their turn.",
-            registry=self.registry,
+        self.store_errors = counter(
+            "gradsharding_store_errors", "Reconciliations interrupted by a store error.", ["kind"]
         )
-        self.store_errors = Counter(
-            "gradsharding_store_errors",
-            "Reconciliations interrupted by a store error.",
-            ["kind"],
-            registry=self.registry,
-        )
-        self.passes = Histogram(
+        self.passes = histogram(
             "gradsharding_pass_seconds",
             "Duration in seconds of one reconciliation of a round.",
             buckets=(0.01, 0.05, 0.1, 0.25, 0.5, 1, 2, 5, 10),
-            registry=self.registry,
         )
 
     def set_blocked(self, blocked: Iterable[tuple[str, str]]) -> None:

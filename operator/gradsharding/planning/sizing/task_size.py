@@ -17,6 +17,7 @@ from operator import attrgetter
 from typing import NamedTuple
 from urllib.parse import quote
 
+from gradsharding.abbreviation import format_mib
 from gradsharding.api.aggregation import MAX_UPDATES
 from gradsharding.api.platforms import DEFAULT_PLATFORM, LAMBDA, Capabilities
 from gradsharding.errors import RoundFailed
@@ -382,7 +383,7 @@ class Tasks:
         if size > platform.task_bytes:
             raise refusal.NoRemedy(
                 Reason.TASK_TOO_LARGE,
-                f"a task would be {size / memory.MIB:.1f} MiB compressed, over the platform's limit "
+                f"a task would be {format_mib(size, 1)} compressed, over the platform's limit "
                 f"of {platform.task_bytes >> 20} MiB; "
                 f"{_fewer_updates(self.sources, platform.task_bytes / size)}",
             )
@@ -420,7 +421,7 @@ class Tasks:
         spans = f", {load.spans} encoded spans" if load.spans else ""
         return kind(
             Reason.TASK_TOO_LARGE,
-            f"a task would be {load.json_bytes / memory.MIB:.1f} MiB, over the limit of "
+            f"a task would be {format_mib(load.json_bytes, 1)}, over the limit of "
             f"{MAX_TASK_BYTES >> 20} MiB ({self.sources} updates with {load.extents} extents{spans}, "
             f"{parts} parts and {load.runs} dtype runs); {remedy}",
         )

@@ -3,7 +3,6 @@
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
-from math import fsum
 from sys import intern
 
 from gradsharding.documents.manifest import Manifest
@@ -89,7 +88,7 @@ class MemberTotals:
     def __init__(self) -> None:
         self._rounds: Counter[str] = Counter()
         self._examples: dict[str, int | None] = {}
-        self._shares: dict[str, list[float]] = defaultdict(list)
+        self._shares: dict[str, float] = defaultdict(float)
         self._shared_rounds = 0
 
     def add(self, members: Mapping[str, MemberShare]) -> None:
@@ -103,11 +102,11 @@ class MemberTotals:
             else:
                 self._examples[name] = before + update.examples
             if update.share is not None:
-                self._shares[name].append(update.share)
+                self._shares[name] += update.share
 
     def by_member(self) -> dict[str, MemberTotal]:
         """Return the totals, with the largest share first."""
-        shares = {name: fsum(own) / self._shared_rounds for name, own in self._shares.items()}
+        shares = {name: total / self._shared_rounds for name, total in self._shares.items()}
         order = sorted(self._rounds, key=lambda name: (-shares.get(name, 0), name))
         return {
             name: MemberTotal(self._rounds[name], self._examples[name], shares.get(name))

@@ -109,7 +109,6 @@ class BestTracker:
             "previous": self._previous,
             "reported": self._reported,
             "awaits_evaluation": self._awaits_evaluation,
-            "is_evaluated": self.is_evaluated,  # earlier releases require it
             "first_evaluated": self._first_evaluated,
             "scored_in_a_row": self._scored_in_a_row,
             "unscored": self.unscored,

@@ -9,6 +9,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from gradsharding.abbreviation import format_seconds
 from gradsharding.client.connection.url_access import UrlAccess
 from gradsharding.client.series.access.base import SeriesAccess
 from gradsharding.client.series.access.pin_record import PinRecord
@@ -90,7 +91,7 @@ class UrlFileAccess(SeriesAccess):
         left = self._urls.expires - time.time()
         last = self._last_round
         if left <= self._notice:
-            problem = f"expire in {max(0, round(left / 60))} min"
+            problem = f"expire in {format_seconds(max(0, left))}"
         elif pointer is not None and last <= pointer.round and last < pointer.rounds:
             problem = f"end with round {last} of {pointer.rounds}"
         else:
