@@ -172,6 +172,29 @@ def test_no_progress_while_the_platform_is_busy_ends_the_round(bucket):
     assert finished.reason == "NoProgress"
 
 
+def test_lasting_local_error_is_named_and_blames_no_function(bucket):
+    """Step by step, as the operator drives a round."""
+    fill(bucket)
+    error = StoreRefused("the certificates cannot be read", "CaBundle")
+
+    def unreadable():
+        raise error
+
+    soon = replace(NO_PAUSES, busy=-300.0 + 0.2)
+    platform = InlinePlatform(bucket.origin)
+    driver = RoundDriver(make_round(bucket, wait=False), platform, unreadable, pauses=soon)
+
+    async def follow():
+        while (finished := (await driver.step(Intent.RUN))[0].finished) is None:
+            await asyncio.sleep(0.02)
+        return finished
+
+    finished = asyncio.run(asyncio.wait_for(follow(), 60))
+    assert finished.reason == "NoProgress"
+    assert str(error) in finished.message
+    assert driver.dispatcher.snapshot().attempts == ()
+
+
 def test_running_invocation_is_not_failed_for_no_progress(bucket):
     """This holds however long ago the first invocation was lost."""
     updates, steps = fill(bucket), []
