@@ -63,7 +63,6 @@ class WarningCode(StrEnum):
     ROUNDS_FAILING = "RoundsFailing"
     HEAVY_CLIPPING = "HeavyClipping"
     DOMINANT_UPDATE = "DominantUpdate"
-    REPEATED_UPDATE = "RepeatedUpdate"
     NO_MOMENTUM = "NoMomentum"
     STALE_UPDATES = "StaleUpdates"
 
