@@ -107,7 +107,8 @@ ROUND_WAVES = 18
 MEASURING_WAVES = 9
 VECTOR_WAVES = 13
 """The coordinator's critical path, in sequential waves of concurrent requests: per round, per
-measuring pass, and per state vector or output file. A test counts them."""
+measuring pass, and per state vector or output file. A test counts them. They omit the wave that
+samples the updates, because it would change the shard counts of existing rounds."""
 
 SERIES_WAVES = 27
 """Replaces ``ROUND_WAVES`` in a series: from the last update until an invited site holds the
@@ -158,7 +159,7 @@ class Work:
     writes_site_record: bool = False
     """Whether the round stores each member's values."""
     samples: int = 0
-    """The number of updates and base models of which the coordinator samples a few values."""
+    """The number of reads with which the coordinator samples the updates and the base."""
     decoded: Mapping[str, int] = field(default_factory=dict, hash=False)
     """The number of quantized values in all sources, by encoding."""
     quantized: Mapping[str, int] = field(default_factory=dict, hash=False)
@@ -262,7 +263,7 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         (work.base_objects if outputs else 0, BEFORE),
         (0 if outputs else len(loads), SHARD),
         (int(work.writes_site_record), Requests(0, 1)),
-        (work.samples, SAMPLE),
+        (1, Requests(work.samples, 0)),
     )
     update_bytes = work.update_bytes or work.size + work.header_bytes
     updates = of_updates(
@@ -297,7 +298,6 @@ def coordinator_seconds(work: Work, shards: int, rates: Rates) -> float:
     waves = ROUND_WAVES + (outputs - 1 + work.files) * VECTOR_WAVES if outputs else MEASURING_WAVES
     if work.opens_next_round:
         waves += SERIES_WAVES - ROUND_WAVES
-    waves += work.samples > 0
     return rates.request_seconds * waves + SHARD_SECONDS * shards
 
 
@@ -476,7 +476,7 @@ CLIENT = Requests(1, 0)
 two."""
 
 SAMPLE = Requests(SAMPLED_TENSORS, 0)
-"""Operator requests per sampled update or base. A model with fewer large tensors takes fewer."""
+"""The most operator requests per sampled update or base. A manifest does not tell their number."""
 
 BEFORE = Requests(2, 0)
 """Operator requests per base or previous state object."""

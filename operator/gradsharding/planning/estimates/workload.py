@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from gradsharding.planning.estimates.cost import Work
 from gradsharding.planning.estimates.traffic import planned_bytes
-from gradsharding.planning.inputs.sampling import samples_updates
+from gradsharding.planning.inputs.sampling import SAMPLED_TENSORS, is_large_float, samples_updates
 from gradsharding_reducer.task import QUANTIZATIONS
 
 if TYPE_CHECKING:
@@ -30,9 +30,6 @@ def workload(plan: Plan, timeout_seconds: int, tuning: Tuning, *, in_series: boo
     sizes = None if plan.measuring else planned_bytes(plan)
     combined = plan.layout.bytes_combined
     opens_next_round = in_series and not plan.measuring
-    is_sampled = samples_updates(
-        plan.aggregation, is_clipped=plan.max_norm is not None, is_secure=plan.secure is not None
-    )
     return Work(
         plan.layout.size,
         plan.header_length,
@@ -50,10 +47,18 @@ def workload(plan: Plan, timeout_seconds: int, tuning: Tuning, *, in_series: boo
         patch_bytes=sizes.download if sizes and sizes.is_patch else 0,
         opens_next_round=opens_next_round,
         writes_site_record=opens_next_round and plan.allows_site_record,
-        samples=len(sent) + (plan.base_model is not None) if is_sampled else 0,
+        samples=0 if plan.measuring else _sample_reads(plan),
         decoded=_decoded_values(plan),
         quantized=_quantized_values(plan.patch_layout.spans if plan.patch_layout else ()),
     )
+
+
+def _sample_reads(plan: Plan) -> int:
+    is_clipped = plan.max_norm is not None
+    if not samples_updates(plan.aggregation, is_clipped=is_clipped, is_secure=bool(plan.secure)):
+        return 0
+    large = sum(is_large_float(tensor.dtype, tensor.shape) for tensor in plan.layout.combined)
+    return min(large, SAMPLED_TENSORS) * (len(plan.participants) + (plan.base_model is not None))
 
 
 def _decoded_values(plan: Plan) -> Counter[str]:

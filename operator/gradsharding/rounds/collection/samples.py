@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from gradsharding.formats.metadata.buffers import mark_in, marked_buffers
 from gradsharding.formats.tensor_roles import statistics
 from gradsharding.planning.inputs.layout import placed
-from gradsharding.planning.inputs.sampling import SAMPLED_TENSORS
+from gradsharding.planning.inputs.sampling import SAMPLED_TENSORS, is_large_float
 from gradsharding.rounds.state.overlap import read_each
 from gradsharding_reducer.task import (
     BLOCK,
     DELTAS,
-    FLOATS,
     INT1,
     INT8,
     QUANTIZATIONS,
@@ -41,8 +40,6 @@ Sample = dict[tuple[str, tuple[int, ...]], tuple[float, ...]]
 STRUCT_CODES = {"F64": "d", "F32": "f", "F16": "e", "BF16": "f", "I64": "q", "I32": "i"}
 
 _VALUES = 4 * BLOCK
-_MIN_ELEMENTS = 256
-"""Smaller tensors are often statistics or coefficients, whose sizes may differ by any factor."""
 
 
 class Magnitude(NamedTuple):
@@ -120,9 +117,7 @@ class Sampler:
         trained = sorted(
             tensor
             for tensor in tensors
-            if tensor.dtype in FLOATS
-            and tensor.name not in skipped
-            and math.prod(tensor.shape) >= _MIN_ELEMENTS
+            if is_large_float(tensor.dtype, tensor.shape) and tensor.name not in skipped
         )
         shared = [tensor for tensor in trained if (tensor.name, tensor.shape) in self._model]
         return shared or trained[:: math.ceil(len(trained) / SAMPLED_TENSORS) or 1]
