@@ -70,3 +70,14 @@ def test_command_scores_without_a_trainer(tmp_path, monkeypatch, capsys, options
     commands = (tmp_path / "trial/real-bucket.txt").read_text()
     assert "--rounds 0" in commands
     assert "gradsharding report series.yaml" in commands
+
+
+def test_report_of_several_has_models_by_sites_in_its_json(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    for name, value in (("one", 1), ("five", 5)):
+        initial = {"w": np.full(2, value, "f4")}
+        simulate(initial, rounds=0, sites=2, evaluate=evaluate, workers=0, directory=name)
+    assert main(["report", "one", "five", "--json"]) == 0
+    table = json.loads(capsys.readouterr().out)["models_by_sites"]
+    assert table["one"]["site-0"] == {"examples": 10, "scores": {"loss": 1}}
+    assert table["five"]["site-1"] == {"examples": 10, "scores": {"loss": 6}}

@@ -4,6 +4,7 @@ import json
 
 import kmock
 import pytest
+import safetensors.numpy
 from support.e2e.waiting import wait_for
 from support.member_series import UPDATES, access_document, evaluate_current_model, invite, members
 from support.operator_series import Training
@@ -206,3 +207,16 @@ def test_series_succeeds_only_once_final_model_is_evaluated(world, training):
     training.until("Finished")
     best = training.get()["status"]["best"]
     assert (best["model"], best["value"]) == (training.pointer().best.key, 0.25)
+
+
+def test_series_without_rounds_succeeds_without_creating_one(world, training):
+    key = "digits/0/model.safetensors"
+    world.bucket.put(key, safetensors.numpy.save(tensors(0, 400)))
+    apply(training, "12", rounds=0, evaluation={}, initialModel={"key": key})
+    world.operator()
+    until_awaited(training, ["1", "2"])
+    for member in "12":
+        evaluate_current_model(world.bucket, member, 0.5)
+    training.until("Finished")
+    assert [one["status"] for one in training.get()["status"]["conditions"]] == ["True"]
+    assert training.created() == []
