@@ -125,6 +125,7 @@ def verify(
         (layout, mean) = unmasked(updates, round_, layout)
     roles = roles_of(round_, layout)
     model = CheckedOutput("", layout, read_model)
+    # Up to 0.11.0, a round dropped the integer tensors that only some deltas had.
     omits = any(code == WarningCode.TENSORS_LEFT_OUT for code, _ in manifest.warnings)
     omits |= manifest.freezes_integers and not manifest.base
     open_update = partial(

@@ -1,6 +1,6 @@
 """The mark that records whether a file holds weights or deltas."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from gradsharding.errors import UpdateError
 from gradsharding.formats.header import TensorEntry, quoted
@@ -35,11 +35,6 @@ def wrong_content(marked: str | None, expected: str, cause: str = "") -> str | N
     fix = "save it with as_delta" if expected == DELTAS else "save the weights, without as_delta"
     clause = f"it holds {marked}, but {cause}: {fix}"
     return None if marked in (None, expected) else clause
-
-
-def floating_only(tensors: Iterable[TensorEntry]) -> tuple[TensorEntry, ...]:
-    """Return the floating-point tensors. In a delta, the others hold plain values."""
-    return tuple(tensor for tensor in tensors if has_state(tensor.dtype))
 
 
 def without_integers(tensors: Sequence[TensorEntry]) -> tuple[TensorEntry, ...]:

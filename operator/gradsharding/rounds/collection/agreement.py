@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
-from gradsharding.abbreviation import and_more
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning
-from gradsharding.formats import TensorEntry, quoted
-from gradsharding.formats.metadata.content import floating_only, without_integers, wrong_content
+from gradsharding.formats import quoted
+from gradsharding.formats.metadata.content import without_integers, wrong_content
 from gradsharding.formats.model_config import encoded
-from gradsharding.formats.tensor_roles import quantized
-from gradsharding.planning.inputs.vote import ConfigTie, comparable
+from gradsharding.planning.inputs.vote import ConfigTie
 from gradsharding.reason.warning_code import WarningCode
 from gradsharding.rounds.collection.collected import Rejection, Update
 from gradsharding_reducer.task import DELTAS, QUANTIZATIONS, WEIGHTS
@@ -99,84 +96,21 @@ def without_any_integers(updates: Sequence[Update]) -> list[Update]:
     ]
 
 
-def without_unshared_integers(updates: Sequence[Update]) -> tuple[list[Update], dict[str, str]]:
-    """Drop the integer and boolean tensors of marked deltas if the unmarked ones have none.
-
-    Earlier releases of ``save_update`` omit these tensors from a delta, and do not mark it.
-
-    Returns:
-        The updates, and a description of the dropped tensors for each key that lost any.
-    """
-    marked = {
-        id(given.header.tensors): given.header.tensors
-        for given in updates
-        if given.content == DELTAS
-    }
-    holders = Counter(id(given.header.tensors) for given in updates if given.content is None)
-    if not marked or not holders:
-        return list(updates), {}
-    unmarked: Counter[frozenset[Any]] = Counter()
-    for identity, tensors in {
-        id(given.header.tensors): given.header.tensors for given in updates
-    }.items():
-        if identity in holders:
-            unmarked[_kinds(tensors)] += holders[identity]
-    shorter: dict[int, tuple[tuple[TensorEntry, ...], str]] = {}
-    for identity, tensors in marked.items():
-        floating = floating_only(tensors)
-        is_outnumbered = unmarked[_kinds(floating)] > unmarked[_kinds(tensors)]
-        # Without their codes, scales would be averaged with the differences in unmarked deltas.
-        if is_outnumbered and not quantized(_kinds(tensors)):
-            names = sorted(
-                {tensor.name for tensor in tensors} - {tensor.name for tensor in floating}
-            )
-            more = and_more(len(names) - 1)
-            shorter[identity] = floating, quoted(names[0]) + more
-    result = []
-    dropped = {}
-    for update in updates:
-        if update.content == DELTAS and id(update.header.tensors) in shorter:
-            floating, dropped[update.key] = shorter[id(update.header.tensors)]
-            result.append(replace(update, header=replace(update.header, tensors=floating)))
-        else:
-            result.append(update)
-    return result, dropped
-
-
-def _kinds(tensors: Sequence[TensorEntry]) -> frozenset[Any]:
-    return frozenset(comparable(tensor[:3] for tensor in tensors))
-
-
 def content_warnings(
-    updates: Sequence[Update],
-    rules: ContentRules,
-    dropped: Mapping[str, str],
-    name_of: Callable[[str], str],
-) -> list[ModelWarning]:
-    """Warn about accepted updates that may mix deltas and weights, or that lost tensors."""
-    warnings = []
+    updates: Sequence[Update], rules: ContentRules, name_of: Callable[[str], str]
+) -> Iterator[ModelWarning]:
+    """Warn about accepted updates that may mix deltas and weights."""
     deltas = [update.key for update in updates if update.content == DELTAS]
     unmarked = [update.key for update in updates if update.content is None]
     if rules.is_open and deltas and unmarked:
-        warnings.append(
-            ModelWarning(
-                WarningCode.MIXED_CONTENT,
-                f"updates that hold deltas ({len(deltas)}, first {quoted(deltas[0])}) are averaged "
-                f"with unmarked ones ({len(unmarked)}, first {quoted(unmarked[0])}). If those hold "
-                "weights, the result is wrong: have all clients save the same kind. If they hold "
-                "deltas, set spec.updates.content to Deltas",
-                members=map(name_of, unmarked),
-            )
+        yield ModelWarning(
+            WarningCode.MIXED_CONTENT,
+            f"updates that hold deltas ({len(deltas)}, first {quoted(deltas[0])}) are averaged "
+            f"with unmarked ones ({len(unmarked)}, first {quoted(unmarked[0])}). If those hold "
+            "weights, the result is wrong: have all clients save the same kind. If they hold "
+            "deltas, set spec.updates.content to Deltas",
+            members=map(name_of, unmarked),
         )
-    if names := next((dropped[key] for key in deltas if key in dropped), None):
-        warnings.append(
-            ModelWarning(
-                WarningCode.TENSORS_LEFT_OUT,
-                f"the output omits integer and boolean tensors ({names}) because only some deltas "
-                "contain them: save all deltas with the same version of gradsharding",
-            )
-        )
-    return warnings
 
 
 def holds_deltas(updates: Sequence[Update], rules: ContentRules) -> bool:

@@ -20,7 +20,6 @@ from gradsharding.rounds.collection.agreement import (
     reject_other_configs,
     reject_other_content,
     without_any_integers,
-    without_unshared_integers,
 )
 from gradsharding.rounds.collection.collected import Accepted, Collected, Rejection, Update
 from gradsharding.rounds.collection.folders import CHECKPOINT
@@ -119,11 +118,8 @@ def match_updates(
     updates = without(expected.reject_other_config(updates))
     if not updates:
         return Collected(len(checked), None, (), rejections())
-    dropped: dict[str, str] = {}
     if given is None and content.has_noise:
         updates = without_any_integers(updates)
-    elif given is None:
-        updates, dropped = without_unshared_integers(updates)
     layout = given or canonical_layout({update.key: update.header for update in updates})
     if isinstance(layout, Disagreement):
         etags = {update.key: update.etag for update in updates}
@@ -157,7 +153,7 @@ def match_updates(
     )
     settings = {wanted.name(update.key): update.settings for update in updates}
     warnings = (
-        *content_warnings(updates, content, dropped, wanted.name),
+        *content_warnings(updates, content, wanted.name),
         *expected.warnings(layout, updates),
         *frozen_warnings(updates, wanted.name),
         *rounding_warnings(layout, updates, content),

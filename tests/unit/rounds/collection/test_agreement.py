@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 from support.adapters import kohya_adapter
 from support.memory_store import MemoryStore
-from support.round_kit import OUTPUT, PREFIX, checkpoint, document, output_tensors, spec, tensors
+from support.round_kit import OUTPUT, PREFIX, checkpoint, document, spec, tensors
 from support.small_updates import accepted, aggregate, collect, put, reasons, warned, weights
 
+from gradsharding.documents.keys import MANIFEST_SUFFIX
 from gradsharding.formats import safetensors
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.preparation import (
@@ -105,11 +106,22 @@ def test_marks_in_long_header(bucket):
     assert (one.update.content, one.update.config) == ("Weights", '{"r":1}')
 
 
-def test_deltas_with_and_without_integers(bucket, platform):
-    put_all(bucket, weights(1), weights(0, "Deltas", w=3 * ONES, steps=np.array([7])))
-    assert "'steps'" in warned(collect(bucket))["TensorsLeftOut"]
+def test_delta_is_rejected_if_only_it_has_integers(bucket):
+    put_all(bucket, weights(1), weights(1), weights(0, "Deltas", w=ONES, steps=np.array([7])))
+    ((key, reason),) = reasons(collect(bucket)).items()
+    assert (key, "'steps'" in reason) == ("2.safetensors", True)
+
+
+def test_stored_round_that_dropped_integers_still_verifies(bucket, platform):
+    put_all(bucket, weights(1), weights(3, "Deltas"))
     assert aggregate(bucket, platform) == 2
-    assert list(output_tensors(bucket)) == ["w"]
+    # Up to 0.11.0, this update gave the same output, and a warning.
+    manifest = document(bucket)
+    used = manifest["participants"][1]
+    bucket.put(used["key"], weights(0, "Deltas", w=3 * ONES, steps=np.array([7])))
+    used["etag"] = bucket.stat(used["key"]).etag
+    manifest["warnings"] = [{"code": "TensorsLeftOut", "message": "the output omits 'steps'"}]
+    bucket.put(OUTPUT + MANIFEST_SUFFIX, json.dumps(manifest).encode())
     assert verify(bucket, bucket, OUTPUT).difference is None
 
 
