@@ -10,6 +10,7 @@ from support.series_kit import series
 from gradsharding.api.series import parse_series
 from gradsharding.cli.commands.watch import _Outputs
 from gradsharding.cli.ui.live import showing_series, view
+from gradsharding.cli.ui.long_history import TERMINAL_ROUNDS
 from gradsharding.sdk import Outlier
 from gradsharding.sdk.inspection import report
 from gradsharding.sdk.session.runtime import Runtime
@@ -32,14 +33,14 @@ class Tracker:
 
 
 class Followed:
-    def __init__(self, bucket):
+    def __init__(self, bucket, **options):
         document = series(rounds=999, members=[{"name": name} for name in MEMBERS])
         del document["spec"]["template"]["updates"]["maxCount"]
         self.spec = parse_series(document)
         self.bucket = bucket
         self.rounds = 0
         runtime = Runtime(open_buckets=lambda *_: (bucket, bucket))
-        self.reader = report.SeriesReader(self.spec, runtime)
+        self.reader = report.SeriesReader(self.spec, runtime, **options)
 
     def add(self, rounds):
         for _ in range(rounds):
@@ -76,8 +77,7 @@ def lines_run(action):
     return count
 
 
-def test_new_round_reads_no_members_values_of_earlier_rounds(followed, capsys, monkeypatch):
-    monkeypatch.setattr("gradsharding.cli.ui.live.TERMINAL_ROUNDS", 3)
+def test_new_round_reads_no_members_values_of_earlier_rounds(followed, capsys):
     outputs = _Outputs(None, [Tracker()])
     with showing_series() as show:
 
@@ -89,6 +89,7 @@ def test_new_round_reads_no_members_values_of_earlier_rounds(followed, capsys, m
 
         costs = []
         follow(1)
+        follow(TERMINAL_ROUNDS)  # the cost grows until so many rounds have been printed
         for rounds in (5, 19):
             follow(rounds)
             follow(0)
@@ -96,7 +97,7 @@ def test_new_round_reads_no_members_values_of_earlier_rounds(followed, capsys, m
             costs.append(lines_run(lambda: follow(0)))
     # A few quick passes over the list of rounds remain.
     assert costs[1] - costs[0] < 20 * len(MEMBERS)
-    assert capsys.readouterr().out.count("round 15: succeeded") == 1
+    assert capsys.readouterr().out.count(f"round {TERMINAL_ROUNDS + 15}: succeeded") == 1
 
 
 def test_following_gives_the_same_report_as_reading(followed):
@@ -106,8 +107,8 @@ def test_following_gives_the_same_report_as_reading(followed):
     assert latest == followed.reader.read()
 
 
-def test_values_of_old_rounds_are_dropped_while_following(followed, monkeypatch):
-    monkeypatch.setattr(report, "MAX_UPDATES", 3 * len(MEMBERS))
+def test_values_of_old_rounds_are_dropped_while_following(bucket):
+    followed = Followed(bucket, max_updates=3 * len(MEMBERS))
     for _ in range(6):
         latest = followed.after(1).report
     assert [summary.round for summary in latest.rounds if summary.sites] == [4, 5, 6]

@@ -331,9 +331,14 @@ class SeriesReader:
     """Builds the report of a series, holding few manifests at a time, and keeps it current."""
 
     def __init__(
-        self, series: SeriesSpec, runtime: Runtime, on_listed: OnListed | None = None
+        self,
+        series: SeriesSpec,
+        runtime: Runtime,
+        on_listed: OnListed | None = None,
+        max_updates: int = MAX_UPDATES,
     ) -> None:
         self._on_listed = on_listed
+        self._max_updates = max_updates
         first = any_round(series)
         self._series = series
         self._limit = runtime.tuning.max_listed
@@ -583,10 +588,10 @@ class SeriesReader:
     def _omits_values(self, number: int) -> bool:
         """Check whether a round is too old for its members' values to be held, and warn if so."""
         later_rounds = self._series.first_round + len(self._rounds) - 1 - number
-        if later_rounds * len(self._rounds[number].members) <= MAX_UPDATES:
+        if later_rounds * len(self._rounds[number].members) <= self._max_updates:
             return False
         self._warnings["old sites"] = (
-            f"the members' own metrics cover only the newest {MAX_UPDATES:,} updates"
+            f"the members' own metrics cover only the newest {self._max_updates:,} updates"
         )
         return True
 

@@ -208,7 +208,6 @@ def test_restart_after_a_kill_is_shown_until_the_site_delivers(study, monkeypatc
 
         site.upload(initial_tensors(1), num_examples=1)
         study.deliver("south")
-        monkeypatch.setattr(status_sender, "QUIET_SECONDS", 0)
         assert site.wait(poll_seconds=0.02).round == 2
         notice = wait_for("the next notice", lambda: study.notice(2), PATIENCE, every=0.02)
     assert notice == SiteState.STARTED.body
