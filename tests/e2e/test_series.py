@@ -157,3 +157,17 @@ def test_thirty_rounds_over_ten_kills_and_two_operators(rough_namespace, operato
     assert list(dict.fromkeys(made)) == wanted
     seconds = time.monotonic() - begun
     measured(f"series: {rounds} rounds over {kills} kills of operators", seconds, "s")
+
+
+def test_new_series_starts_only_once_its_best_metric_has_a_mode(
+    rough_namespace, operators, federation
+):
+    """The API server must not fill in the mode."""
+    operators()
+    series = Series(rough_namespace, federation, "modeless", rounds=1, best={"metric": "accuracy"})
+    series.until_reason("InvalidSpec")
+    assert series.pointer() is None
+    series.manifest["spec"]["best"]["mode"] = "Max"
+    rough_namespace.apply(series.manifest)
+    series.send(series.until(1), {"accuracy": 0.5})
+    series.until_reason("Finished")

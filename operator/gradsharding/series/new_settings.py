@@ -36,8 +36,6 @@ _FEWEST_TRIMMED = 5
 
 _EXACT_FOR_INTEGERS = ("ModularSum", "Krum")
 
-_IMMUTABLE = "In a cluster, delete the series first, because the field is immutable"
-
 
 def check_new_series(series: SeriesSpec, updates: Bucket, output: Bucket) -> None:
     """Raise ResourceError if the first round must not start. Raises StoreError."""
@@ -50,11 +48,18 @@ def check_new_series(series: SeriesSpec, updates: Bucket, output: Bucket) -> Non
         )
     check_parameters(series, series.template.get("aggregation") or {})
     first = series.round(series.first_round, None)
-    if _moves_parameters(first) and (header := ExpectedModel(output, series.initial_model).header):
-        check_buffers(series, header.tensors)
+    header = (
+        ExpectedModel(output, series.initial_model).header if _moves_parameters(first) else None
+    )
     owners = PrefixOwners(series, updates)
-    if owners.is_shared(series.first_round):
-        raise ResourceError(f"{owners.warnings[0].message}. {_IMMUTABLE}")
+    try:
+        check_buffers(series, () if header is None else header.tensors)
+        if owners.is_shared(series.first_round):
+            raise ResourceError(owners.warnings[0].message)
+    except ResourceError as error:
+        raise ResourceError(
+            f"{error}. In a cluster, delete the series first, because the field is immutable"
+        ) from None
 
 
 def check_parameters(series: SeriesSpec, given: Container[str]) -> None:
@@ -85,20 +90,20 @@ def check_buffers(series: SeriesSpec, tensors: Sequence[TensorEntry]) -> None:
         for tensor in tensors
         if has_state(tensor.dtype) and (selection is None or selection.takes(tensor.name))
     }
-    harm = "would be treated as parameters, so a variance could turn negative"
+    harm = "would be treated as parameters, and a variance could turn negative"
     if buffers is None:
         if positions := possible_statistics(shapes):
             raise ResourceError(
                 f"the model's arrays have no names, so any statistics {harm}. List their positions "
                 "with --buffers, or in spec.template.aggregation.buffers: probably "
                 f"{json.dumps(positions[:MAX_PATTERNS])}. If there are none, set --buffers none, "
-                f"or buffers: []. {_IMMUTABLE}"
+                "or buffers: []"
             )
     elif omitted := statistics(shapes) - statistics(shapes, buffers):
         patterns = [*buffers, *exact_patterns(omitted, shapes)]
         raise ResourceError(
             f"spec.template.aggregation.buffers replaces the default names, so the statistics "
-            f"{listed(sorted(omitted))} {harm}: set it to {json.dumps(patterns)}. {_IMMUTABLE}"
+            f"{listed(sorted(omitted))} {harm}: set it to {json.dumps(patterns)}"
         )
 
 
