@@ -173,6 +173,7 @@ class FunctionTrainer(_SiteFunction):
         number = task.assignment.round
         place = f"at {self.site} in round {number}"
         result = _call(self.function, place, given, self._site_for(task, "train", number))
+        del given  # If the result has new arrays, a whole model need not stay in memory.
         self._check_position()
         try:
             weights, num_examples, metrics = _parse_result(result)
