@@ -45,7 +45,9 @@ def go(layout, method, choose, left_out=(), **changes):
                 if choose.random() < 0.5:
                     del update[name]
             order = choose.sample(list(update), len(update))
-            put(bucket, f"{PREFIX}{i}.safetensors", update, order, choose.randint(1, 1000))
+            examples = choose.randint(1, 1000)
+            content = changes.get("updates_content")
+            put(bucket, f"{PREFIX}{i}.safetensors", update, order, examples, content)
         wanted = asked(method, updates_minCount=1, **changes)
         finished = run(make_round(bucket, wait=False, spec=wanted), InlinePlatform(bucket.origin))
         if finished.succeeded:
