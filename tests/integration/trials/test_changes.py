@@ -142,5 +142,5 @@ def test_retention_that_is_added_during_a_run_frees_the_disk(tmp_path):
     initial = {"w": np.zeros(model_bytes // 8)}
     simulate(initial, train=train, sites=1, rounds=7, workers=1, directory=tmp_path)
 
-    stored = sum(file.stat().st_size for file in (tmp_path / "store").rglob("*.dat"))
-    assert stored < 8 * model_bytes  # of 15 models and updates
+    stored = sum(file.stat().st_size for file in (tmp_path / "store/data").iterdir())
+    assert model_bytes < stored < 8 * model_bytes  # of 15 models and updates
