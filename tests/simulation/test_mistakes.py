@@ -150,11 +150,12 @@ def test_series_waits_for_slow_sites_by_default(start):
     assert world.ledger.counted == [1, 2]
 
 
-def test_new_series_needs_the_mode_of_its_best_metric(start):
-    world = start(best={"metric": "accuracy"})
+@pytest.mark.parametrize(("metric", "mode"), [("accuracy", "Max"), ("loss", "Min")])
+def test_new_series_needs_the_mode_of_its_best_metric(start, metric, mode):
+    world = start(best={"metric": metric})
     assert "spec.best.mode" in refusal(world)
     assert list(world.ledger.objects) == [model_key(0)]
-    world.edit(best={"metric": "accuracy", "mode": "Max"})
+    world.edit(best={"metric": metric, "mode": mode})
     assert world.settle() is Reason.FINISHED
 
 

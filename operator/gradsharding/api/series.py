@@ -167,7 +167,7 @@ class BestSpec:
     mode: str
     patience: int | None = None
     """The number of scored models in a row without improvement that finishes the series."""
-    has_mode: bool = field(default=True, compare=False)
+    has_mode: bool = True
     """Whether the resource gives the mode. A series that began without it ranks by Min."""
 
 

@@ -48,6 +48,15 @@ def test_status_names_a_dominant_site_and_failing_rounds(world, eager):
     training.events("RoundsFailing")
 
 
+def test_refused_series_starts_once_it_spells_out_the_former_default(world, eager):
+    training = Training(world)
+    training.apply(best={"metric": "loss"})
+    world.operator()
+    assert "spec.best.mode" in training.until("InvalidSpec")["message"]
+    training.patch(best={"mode": "Min"})
+    training.until_round(1, "Collecting")
+
+
 def test_noise_can_be_corrected_until_the_first_update_arrives(world, eager):
     def noise(multiplier):
         noise = {"multiplier": multiplier, "secretName": "noise"}
