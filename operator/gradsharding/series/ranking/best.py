@@ -37,7 +37,6 @@ UNSCORED_WINDOW = 20
 """An unscored model is reported until this many later ones have been scored in a row."""
 
 _USUAL_MODES = {
-    # Min comes first, so that dice_loss and top1_error count as losses.
     MIN: "loss|err|error|perplexity|ppl|nll|mse|rmse|mae|mape|wer|cer|fid|hd|hausdorff|assd|brier",
     MAX: (
         "acc|accuracy|top1|top5|auc|auroc|auprc|f1|precision|recall|dice|iou|miou|map|bleu|rouge"
@@ -51,12 +50,17 @@ _REVERSING = "neg|negative|minus|inv|inverse|free|drop|gap|gain|reduction|improv
 def usual_mode(metric: str) -> str | None:
     """Return the mode that the words of a metric's name suggest, if any."""
     words = re.sub("(?<=[a-z]{2})(?=[A-Z])", "_", metric).lower()
-    if re.search(f"(?<![a-z])({_REVERSING})(?![a-z])", words):
+    if _find_word(_REVERSING, words):
         return None
-    for mode, pattern in _USUAL_MODES.items():
-        if re.search(f"(?<![a-z])({pattern})(?![a-z])", words):
-            return mode
-    return None
+    loss = _find_word(_USUAL_MODES[MIN], words)
+    if loss is None:
+        return MAX if _find_word(_USUAL_MODES[MAX], words) else None
+    # dice_loss and top1_error are losses, but error_detection_f1 is not.
+    return None if _find_word(_USUAL_MODES[MAX], words[loss.end() :]) else MIN
+
+
+def _find_word(pattern: str, words: str) -> re.Match[str] | None:
+    return re.search(f"(?<![a-z])({pattern})(?![a-z])", words)
 
 
 class BestTracker:
