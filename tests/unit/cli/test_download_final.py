@@ -59,6 +59,16 @@ def test_unfinished_series_has_no_final_model(series, download, state):
     assert not series.model.exists()
 
 
+def test_failed_series_names_the_way_to_its_last_model(series, download, command):
+    series.finish()
+    series.publish(SeriesState.FAILED)
+    error = " ".join(download()[2].split())
+    assert f"s3://federation/{model_key(2)}" in error
+    assert "omit --final" in error
+    assert command("download", "--urls", str(series.file), str(series.model))[0] == 0
+    assert series.model.read_bytes() == series.bucket.get(model_key(2))
+
+
 def test_missing_pointer_is_reported(series, download):
     series.bucket.delete([POINTER])
     status, _, error = download()

@@ -150,7 +150,10 @@ def resolve_final(federation: Federation) -> tuple[Access, str, list[str]]:
         remedy = "wait until it has finished"
     elif pointer.state is SeriesState.FAILED or pointer.model is None:
         cause = f"it failed or was deleted in round {pointer.round}"
-        remedy = "the coordinator must run it again"
+        remedy = "the coordinator must continue it"
+        if pointer.model is not None:
+            last = f"s3://{pointer.model.bucket}/{pointer.model.key}"
+            remedy += f". For its last good model, download {last}, or omit --final after --urls"
     elif offers_discarded_model(pointer, federation.access):
         cause = "its last model is discarded and the earlier one is missing"
         remedy = "the coordinator must restore that, or go back further"
