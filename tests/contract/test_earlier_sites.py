@@ -78,7 +78,7 @@ def release(tmp_path_factory):
         pytest.param("int8", 3, marks=pytest.mark.soak),
         pytest.param("late", 2, marks=pytest.mark.soak),
         pytest.param("late", 3, marks=pytest.mark.soak),
-        pytest.param("secure", 2, marks=pytest.mark.soak),
+        pytest.param("secure", 3, marks=pytest.mark.soak),
     ],
 )
 def test_earlier_sites_continue_from_the_remaining_model(desk, release, kind, discarded):
