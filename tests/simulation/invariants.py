@@ -221,6 +221,8 @@ def check_end(world):
             # A dropped round is not retried: the series has failed because no round remains.
             has_retries_left = status.tries <= world.spec.get("retries", 0)
             require(status.number in ledger.dropped or not has_retries_left, f"too soon, {message}")
+        case Reason.NO_SCORES:
+            require(not world.spec["rounds"] and not ledger.evaluations(0)["sites"], message)
         case Reason.SUSPENDED:
             require(world.series.suspend, message)
         case Reason.MODEL_MISSING:

@@ -46,12 +46,18 @@ def test_series_waits_for_a_late_site_across_a_restart(start):
     assert list(world.ledger.evaluations(0)["sites"]) == ["a", "b"]
 
 
-def test_series_that_nobody_scores_says_so(start):
+def test_series_that_nobody_scores_fails_until_a_site_does(start):
     world = start()
     for site in world.sites.values():
         site.stop()
-    assert world.settle() is Reason.FINISHED
-    assert [warning.code for warning in world.status.standing.warnings] == ["ModelsUnscored"]
+    assert world.settle() is Reason.NO_SCORES
+    assert world.status.ended is False
+    world.sites["b"].start()
+    world.run_until(
+        lambda: any(key.endswith(".evaluations/0/b.json") for key in world.ledger.objects)
+    )
+    world.start_runner()
+    world.run_until(lambda: world.status and world.status.reason is Reason.FINISHED)
 
 
 def test_rounds_can_follow_the_scores(start):

@@ -61,6 +61,7 @@ WRITES = {"put", "put_new", "put_over", "delete", "complete_upload", "http PUT"}
 AT_REST = (
     Reason.FINISHED,
     Reason.ROUND_FAILED,
+    Reason.NO_SCORES,
     Reason.SUSPENDED,
     Reason.MODEL_MISSING,
     Reason.MEMBERS_EXPIRED,

@@ -141,6 +141,10 @@ HAS_TRAINED = (
 STAYS_DISCARDED = "must keep its entries, because a discarded model never counts again"
 
 ONLY_SCORES = "the series has no rounds, and only scores its model"
+UNSCORED = (
+    "no member has sent a valid score. Sites can still join with --evaluate or --test, and with "
+    "--share-metrics if the series is secure: gradsharding report then shows their scores"
+)
 
 MORE_ROUNDS = "Fix the cause, then raise spec.rounds: a secure round never runs again"
 """The remedy for a secure series whose rounds have all failed."""

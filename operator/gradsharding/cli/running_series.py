@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterator
 
 from gradsharding.abbreviation import format_rounds
-from gradsharding.api.series import SeriesSpec
+from gradsharding.api.series import ONLY_SCORES, SeriesSpec
 from gradsharding.cli.ui.display import display
 from gradsharding.cli.ui.terminal import print_error, print_json, print_message, print_table
 from gradsharding.errors import ModelWarning
@@ -54,8 +54,8 @@ def _rows(series: SeriesSpec, result: SeriesResult) -> Iterator[tuple[str, str]]
     if series.rounds:
         yield "series", f"{series.name}: {done}, {in_this_run} in this run"
     else:
-        yield "series", f"{series.name}: {result.message}"
-        yield "scores", "gradsharding report shows them"
+        yield "series", f"{series.name}: {ONLY_SCORES}"
+        yield "scores", "gradsharding report shows them" if result.succeeded else "none"
     if result.finished_early:
         yield "finished early", "spec.best.patience has run out"
     if result.discarded:

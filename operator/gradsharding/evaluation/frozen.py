@@ -10,7 +10,12 @@ from dataclasses import replace
 from typing import Any
 
 from gradsharding.api.series import SeriesSpec
-from gradsharding.documents.evaluation import ModelEvaluations, read_record, record_key
+from gradsharding.documents.evaluation import (
+    ModelEvaluations,
+    read_record,
+    record_key,
+    with_arrivals,
+)
 from gradsharding.store import Bucket
 
 
@@ -27,6 +32,37 @@ def with_current_members(series: SeriesSpec, opened: ModelEvaluations) -> ModelE
     evaluators = series.evaluators
     unranked = [name for name in members if name not in evaluators] if evaluators else []
     return replace(opened, members=members, unranked=tuple(unranked))
+
+
+def with_valid_weights(series: SeriesSpec, found: ModelEvaluations) -> ModelEvaluations:
+    """Apply the limit of updates, without which one site could outweigh all others."""
+    limit = series.round(series.first_round, None).updates.max_num_examples
+    heavy = {name for name, site in found.sites.items() if (site.num_examples or 0) > limit}
+    problem = f"num_examples exceeds spec.template.updates.maxNumExamples, {limit}"
+    sites = {name: site for name, site in found.sites.items() if name not in heavy}
+    return replace(found, sites=sites, invalid={**found.invalid, **dict.fromkeys(heavy, problem)})
+
+
+def with_late_scores(
+    series: SeriesSpec, home: Bucket, frozen: ModelEvaluations
+) -> ModelEvaluations:
+    """Add the scores that came after the freezing, if the series has no rounds. Raises StoreError.
+
+    Such a series has no ranking that they could change, and scores are its only result.
+    """
+    unscored = tuple(name for name in frozen.members if name not in frozen.sites)
+    if series.rounds or series.pointer is None or not unscored:
+        return frozen
+    late = with_arrivals(home, series.pointer.key, replace(frozen, members=unscored), {})
+    late = with_valid_weights(series, late)
+    return replace(frozen, sites={**frozen.sites, **late.sites}, invalid=late.invalid)
+
+
+def has_initial_scores(series: SeriesSpec, home: Bucket) -> bool:
+    """Check whether any member has scored the initial model. Raises StoreError."""
+    assert series.pointer is not None
+    found = read_record(home, series.pointer.key, series.first_round - 1)
+    return found is not None and bool(with_late_scores(series, home, found).metric_names)
 
 
 class FrozenEvaluations:

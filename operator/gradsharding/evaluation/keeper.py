@@ -23,7 +23,11 @@ from gradsharding.documents.evaluation import (
     with_arrivals,
 )
 from gradsharding.errors import StoreError, StoreUnreachable
-from gradsharding.evaluation.frozen import publishes_evaluations, with_current_members
+from gradsharding.evaluation.frozen import (
+    publishes_evaluations,
+    with_current_members,
+    with_valid_weights,
+)
 from gradsharding.members.documents import concurrently
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.rounds.state.timing import HANG_SECONDS
@@ -63,7 +67,6 @@ class EvaluationKeeper:
         self._outage_since: float | None = None
         self._is_enabled = publishes_evaluations(series)
         self._wait = series.evaluation.deadline_seconds if series.evaluation else 0
-        self._max_examples = series.round(series.first_round, None).updates.max_num_examples
         self._reset()
 
     def _reset(self) -> None:
@@ -246,7 +249,7 @@ class EvaluationKeeper:
                 describe_members(awaited),
             )
             return
-        frozen = replace(self._with_valid_weights(found), frozen=self._clock())
+        frozen = replace(with_valid_weights(self.series, found), frozen=self._clock())
         stored = self._write(
             frozen, lambda existing: existing.frozen is not None or existing.model != found.model
         )
@@ -278,20 +281,6 @@ class EvaluationKeeper:
         for name in found.sites:
             if evaluation_key(prefix, name) not in seen:
                 self.scored_since[name] = max(previous, self.scored_since.get(name, 0.0))
-
-    def _with_valid_weights(self, found: ModelEvaluations) -> ModelEvaluations:
-        """Apply the limit of updates, without which one site could outweigh all others."""
-        limit = self._max_examples
-        heavy = {
-            name
-            for name, evaluation in found.sites.items()
-            if (evaluation.num_examples or 0) > limit
-        }
-        problem = f"num_examples exceeds spec.template.updates.maxNumExamples, {limit}"
-        sites = {name: evaluation for name, evaluation in found.sites.items() if name not in heavy}
-        return replace(
-            found, sites=sites, invalid={**found.invalid, **dict.fromkeys(heavy, problem)}
-        )
 
     def _write(
         self, new: ModelEvaluations, unless: Callable[[ModelEvaluations], bool]

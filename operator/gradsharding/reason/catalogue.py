@@ -115,6 +115,10 @@ class Reason(StrEnum):
     ROUND_FAILED = "RoundFailed", series(
         "False", "A round failed and will not be retried or skipped.",
         "Fix the cause and delete that AggregationRound, or change `spec.onRoundFailure`.")
+    NO_SCORES = "NoScores", series(
+        "False", "The series has no rounds, and no member has sent a valid score in time.",
+        "Let the sites score the model. `report` shows late scores at once, and the series "
+        "succeeds within 30 minutes.")
 
     AWAITING_SERIES = "AwaitingSeries", blocked(
         "The round has lost its series, for example in a restore, so it does not run.",

@@ -22,6 +22,7 @@ ANYONE = ""
 """Stands for a site that has no update in the round."""
 
 _MODEL_FIELDS = ("version", "outcome", "output", "parts", "files", "config", "base", "patch")
+_SELECTION_FIELDS = ("tensors", "copied")
 _OWN_FIELDS = ("key", "etag", "reason")
 _ATTEMPTS = 10
 _AT_ONCE = 64
@@ -56,7 +57,8 @@ class Views:
         self._own.pop(ANYONE, None)
         # Sites recognize the round of a manifest by the prefix of a participant's key.
         self._others = [{"key": used_prefix} for used_prefix in sorted(used_prefixes)]
-        self._shared = {name: document[name] for name in _MODEL_FIELDS if name in document}
+        shared = (*_MODEL_FIELDS, *_SELECTION_FIELDS)
+        self._shared = {name: document[name] for name in shared if name in document}
         self._shared |= {"prefixes": list(manifest.prefixes), "updates": manifest.update_count}
 
     def has_update_of(self, site: str) -> bool:

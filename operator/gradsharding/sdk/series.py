@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, ONLY_SCORES, SeriesSpec
+from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.custom_methods.method_file import Reference
 from gradsharding.errors import ModelWarning, RoundFailed
@@ -231,8 +231,8 @@ def _result(series: SeriesSpec, bucket: str, end: SeriesEnd, seconds: float) -> 
         reason = failure.reason
         message = f"round {failure.round}: {failure.message}"
     elif not series.rounds:
-        reason = Reason.SUCCEEDED
-        message = ONLY_SCORES
+        reason = Reason.SUCCEEDED if end.position.ended else end.position.reason
+        message = end.position.message
     elif progress.succeeded and not end.position.ended:
         reason = end.position.reason
         message = end.position.message

@@ -551,3 +551,25 @@ def test_site_with_an_infinite_score_is_named(world):
     assert report.evaluations[1].not_finite == {"loss": {"west": "inf"}}
     assert "loss is inf at west" in model_table(report)[2][-1]
     json.dumps(report.to_dict(), allow_nan=False)
+
+
+def test_report_without_rounds_fails_without_scores_and_adds_late_ones(world):
+    world.start(rounds=0).settle(WAIT + 1)
+    assert world.results(0).frozen is not None
+    assert world.running.lacks_scores()
+    assert world.reader().read().state == "Failed"
+    world.report(0, ["north"], 0.25, 30)
+    world.report(0, ["south"], 0.5, 2**62)
+    assert not world.running.lacks_scores()
+    report = world.reader().read()
+    assert report.state == "Finished"
+    assert report.evaluations[0].metrics["loss"].sites == {"north": 0.25}
+    assert "maxNumExamples" in report.evaluations[0].invalid["south"]
+
+
+def test_score_that_was_frozen_without_rounds_stays(world):
+    world.start(rounds=0).score(0, north=0.25)
+    world.settle(WAIT + 1)
+    world.score(0, north=0.0, south=0.5)
+    (scores,) = world.reader().read().evaluations
+    assert scores.metrics["loss"].sites == {"north": 0.25, "south": 0.5}

@@ -6,8 +6,8 @@ from collections import Counter
 from statistics import median_high, median_low
 from typing import TYPE_CHECKING
 
-from gradsharding.abbreviation import abbreviate, natural_order
-from gradsharding.api.series import MIN
+from gradsharding.abbreviation import abbreviate, format_score, natural_order
+from gradsharding.api.series import MAX, MIN
 from gradsharding.cli.ui.summary import named
 from gradsharding.sdk.inspection.evaluations import shortfall
 
@@ -30,25 +30,22 @@ LAGGING = (
 )
 
 
-def format_score(value: float) -> str:
-    """Format a score with as many digits as anyone reads."""
-    return f"{value:.0f}" if 1e3 <= abs(value) < 1e7 else f"{value:.4g}"
-
-
 def metric_order(name: str) -> tuple[bool, tuple[str, str]]:
     """Return a key that sorts ``loss`` before ``dice/2``, and that before ``dice/10``."""
     return "/" in name, natural_order(name)
 
 
 def evaluation_names(report: SeriesReport) -> list[str]:
-    """List the evaluated metrics: the one in ``spec.best`` first, then the most frequent."""
+    """List the evaluated metrics: that of ``spec.best``, the most frequent, and last the lists."""
     counts: Counter[str] = Counter()
     for evaluation in report.evaluations:
         for name, metric in evaluation.metrics.items():
-            counts[name] += len(metric.sites)
-    return sorted(
-        counts, key=lambda name: (name != report.best_metric, -counts[name], metric_order(name))
-    )
+            counts[name] += len(metric.sites) + len(evaluation.not_finite.get(name, ()))
+
+    def order(name: str) -> tuple[object, ...]:
+        return name != report.best_metric, "/" in name, -counts[name], natural_order(name)
+
+    return sorted(counts, key=order)
 
 
 def only_evaluator(report: SeriesReport) -> str | None:
@@ -97,18 +94,26 @@ def worst_first(metric: SiteMetric) -> list[str]:
     )
 
 
-def describe(metric: SiteMetric) -> str:
+def describe(evaluation: EvaluationSummary, name: str) -> str:
     """Format the mean and the worst site, such as ``mean 0.79, worst 0.1 (north)``."""
-    if len(metric.sites) == 1:
-        return _worst_value(metric)
-    return f"mean {format_score(metric.mean)}, {_worst_word(metric)} {_worst_value(metric)}"
+    metric = evaluation.metrics[name]
+    worst = _worst_value(evaluation, name)
+    mean = format_score(metric.mean)
+    if name in evaluation.not_finite:
+        return f"mean {mean} where it is finite, {_worst_word(metric)} {worst}"
+    return worst if len(metric.sites) == 1 else f"mean {mean}, {_worst_word(metric)} {worst}"
 
 
 def _worst_word(metric: SiteMetric) -> str:
     return "furthest" if metric.mode is None else "worst"
 
 
-def _worst_value(metric: SiteMetric) -> str:
+def _worst_value(evaluation: EvaluationSummary, name: str) -> str:
+    metric = evaluation.metrics[name]
+    perfect = {MIN: "-inf", MAX: "inf"}.get(metric.mode or "")
+    for site, value in evaluation.not_finite.get(name, {}).items():
+        if value != perfect:
+            return f"{value} ({site})"
     return f"{format_score(metric.sites[metric.worst])} ({metric.worst})"
 
 
@@ -128,7 +133,7 @@ def describe_scores(
     names = sorted(
         evaluation.metrics, key=lambda name: (name != report.best_metric, metric_order(name))
     )
-    lines = [name + joiner + describe(evaluation.metrics[name]) for name in names[:MAX_LINES]]
+    lines = [name + joiner + describe(evaluation, name) for name in names[:MAX_LINES]]
     if omitted := names[MAX_LINES:]:
         lines.append(f"{len(omitted)} more metrics, which report --json has")
     return lines + not_finite_notes(report, evaluation)
@@ -185,6 +190,19 @@ def site_columns(report: SeriesReport) -> dict[str, dict[str, str]]:
     return columns
 
 
+def _partial_notes(evaluation: EvaluationSummary, names: list[str]) -> Iterator[str]:
+    """Say which of these means cover fewer sites, and so fewer examples, than the whole row."""
+    scored = {site for metric in evaluation.metrics.values() for site in metric.sites}
+    for name in names:
+        if name not in evaluation.metrics or name in evaluation.not_finite:
+            continue
+        count = len(evaluation.metrics[name].sites)
+        if count < len(scored):
+            examples = total_examples(evaluation, name)
+            size = "" if examples is None else f" (n={examples:,})"
+            yield f"{name} at {count} of {len(scored)} sites{size}"
+
+
 def model_table(report: SeriesReport) -> list[list[str]]:
     """Return a header and a row per evaluated model, or nothing without evaluations."""
     names = evaluation_names(report)[:MAX_COLUMNS]
@@ -193,10 +211,11 @@ def model_table(report: SeriesReport) -> list[list[str]]:
     rows = []
     for evaluation in report.evaluations:
         row = ["initial" if evaluation.round < report.first_round else str(evaluation.round)]
-        for metric in map(evaluation.metrics.get, names):
+        for name in names:
+            metric = evaluation.metrics.get(name)
             row.append(format_score(metric.mean) if metric else "-")
             if compares_sites:
-                row.append(_worst_value(metric) if metric else "-")
+                row.append(_worst_value(evaluation, name) if metric else "-")
         if has_examples:
             row.append(f"{count:,}" if (count := total_examples(evaluation)) else "-")
         notes = []
@@ -212,6 +231,7 @@ def model_table(report: SeriesReport) -> list[list[str]]:
             notes.append(f"{len(evaluation.invalid)} invalid")
         if evaluation.ranked is not None:
             notes.append(f"evaluators' {report.best_metric} {format_score(evaluation.ranked)}")
+        notes += _partial_notes(evaluation, names)
         notes += not_finite_notes(report, evaluation)
         rows.append([*row, ", ".join(notes)])
     header = []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from gradsharding.abbreviation import abbreviate, format_rounds
+from gradsharding.abbreviation import abbreviate, format_rounds, format_score
 from gradsharding.cli.ui import evaluations
 from gradsharding.cli.ui.ancestry import total_cells
 from gradsharding.cli.ui.series_table import (
@@ -87,7 +87,7 @@ def training_columns(report: SeriesReport, members: Iterable[str]) -> dict[str, 
         for member, summary in latest.items():
             if name in summary.sites and member in summary.sites[name].sites:
                 mark = " !" if (member, name) in marked else ""
-                cells[member] = evaluations.format_score(summary.sites[name].sites[member]) + mark
+                cells[member] = format_score(summary.sites[name].sites[member]) + mark
     return columns
 
 

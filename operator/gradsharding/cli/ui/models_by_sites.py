@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from gradsharding.abbreviation import abbreviate, natural_order
+from gradsharding.abbreviation import abbreviate, format_score, natural_order
 from gradsharding.cli.ui import evaluations
 from gradsharding.cli.ui.report_page import TEMPLATES
 from gradsharding.sdk.inspection.evaluations import EvaluationSummary
@@ -72,6 +72,8 @@ class ModelsBySites:
                 yield name, f"no evaluation from {abbreviate(model.missing, 5)}"
             for site, why in model.invalid.items():
                 yield name, f"invalid evaluation from {site}: {why}"
+            for warning in report.warnings:
+                yield name, f"warning: {warning}"
         if max_metrics is not None and (omitted := self._metrics[max_metrics:]):
             yield "more metrics", f"{abbreviate(omitted, 3)}: --html and --json have all"
         if self._metrics:
@@ -118,4 +120,4 @@ def _cell(model: EvaluationSummary, metric: str, site: str) -> str:
 
 
 def _with_examples(value: float, examples: int | None) -> str:
-    return evaluations.format_score(value) + ("" if examples is None else f" (n={examples:,})")
+    return format_score(value) + ("" if examples is None else f" (n={examples:,})")

@@ -75,7 +75,7 @@ class ScoringQueue:
     def seconds_late(self, pointer: Pointer) -> float:
         """Return how long ago the scores of the taken model were due. Negative until they are."""
         is_taken = self._is_scoring and self._access.is_evaluator(pointer)  # roles can change
-        if not is_taken or pointer.model is None:
+        if not is_taken or pointer.model is None or pointer.only_scores:
             return -inf
         # The deadline may have been extended since the download.
         due = self._access.scores_due(pointer.model.key) or self._due

@@ -12,7 +12,7 @@ from gradsharding.documents.evaluation import (
     read_record,
     with_arrivals,
 )
-from gradsharding.evaluation.frozen import with_current_members
+from gradsharding.evaluation.frozen import with_current_members, with_late_scores
 from gradsharding.series.ranking.best import usual_mode
 from gradsharding.store import Bucket
 
@@ -121,6 +121,8 @@ class StoredEvaluations:
             found = with_arrivals(
                 bucket, series.pointer.key, found, known, best_metric=series.best_metric
             )
+        elif found is not None:
+            found = with_late_scores(series, bucket, found)
         self._open.pop(number, None)
         if found is None:
             self._summaries.pop(number, None)

@@ -475,7 +475,7 @@ class SeriesReader:
         model = None if self._newest is None else self._rounds[self._newest].key
         if not series.rounds:
             model = series.initial_model
-            state = "Finished" if self._evaluations.summaries else "Unfinished"
+            state = _scoring_state(self._evaluations.summaries)
         pause = self._pause(current) if state == "Unfinished" else None
         rounds = [self._with_waiting_late_updates(summary) for summary in self._rounds.values()]
         if pause is not None and rounds and rounds[-1].state == "Open":
@@ -836,6 +836,17 @@ class SeriesReader:
         absent = [name for name in summary.members if clients[name] == ABSENT]
         notices = find_notices(absent, prefix, listing)
         return replace(summary, clients=clients, status_notices=notices)
+
+
+def _scoring_state(
+    evaluations: tuple[EvaluationSummary, ...],
+) -> Literal["Finished", "Failed", "Unfinished"]:
+    """Return the state of a series without rounds, whose only result is its model's scores."""
+    if not evaluations:
+        return "Unfinished"
+    model = evaluations[0]
+    has_scores = bool(model.metrics or model.not_finite)
+    return "Finished" if has_scores or model.frozen_at is None else "Failed"
 
 
 def _without_absences(summary: RoundSummary) -> RoundSummary:

@@ -336,13 +336,6 @@ class BestTracker:
 
     def _unscored_warnings(self) -> Iterator[ModelWarning]:
         scored = self._scored_in_a_row
-        if scored is not None and not self._series.rounds:
-            yield ModelWarning(
-                WarningCode.MODELS_UNSCORED,
-                "no member has sent a valid score within spec.evaluation.deadlineSeconds: start "
-                "another series, whose sites join with --evaluate or --test",
-            )
-            return
         if not self._series.evaluators or scored is None or scored >= UNSCORED_WINDOW:
             return
         assert self._series.evaluation is not None

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from gradsharding.abbreviation import format_score
 from gradsharding.planning.inputs.metrics import MemberCoverage, format_coverage
 
 
@@ -29,7 +30,7 @@ class Best:
 
     def describe(self, metric: str) -> str:
         """Format the value for display, such as ``loss 0.31 (2 of 3 members)``."""
-        return f"{metric} {self.value:.6g}{format_coverage(self.member_coverage)}"
+        return f"{metric} {format_score(self.value)}{format_coverage(self.member_coverage)}"
 
     def to_json(self, coverage_key: str = "member_coverage") -> dict[str, Any]:
         """Serialize for ``--json``, or with the key ``memberCoverage`` for ``status.best``."""

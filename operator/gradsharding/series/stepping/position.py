@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.restarts import Restart
-from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, ONLY_SCORES, SeriesSpec
+from gradsharding.api.series import ALL_DISCARDED, MORE_ROUNDS, ONLY_SCORES, UNSCORED, SeriesSpec
 from gradsharding.reason import Reason
 from gradsharding.rounds.collection.membership import describe_members
 from gradsharding.series.actions import Defer, OwnedRound, RetryRound
@@ -186,6 +186,11 @@ def finished(
     elif series.secure is not None:
         message += f". {MORE_ROUNDS}"
     return SeriesPosition(Reason.ROUND_FAILED, message, ended=False, number=number, event="Warning")
+
+
+def unscored(final: SeriesPosition) -> SeriesPosition:
+    """Describe a series without rounds that has no result. Its pointer still asks for scores."""
+    return replace(final, reason=Reason.NO_SCORES, message=UNSCORED, ended=False, event="Warning")
 
 
 def tidying(final: SeriesPosition) -> SeriesPosition:

@@ -209,6 +209,17 @@ def test_series_succeeds_only_once_final_model_is_evaluated(world, training):
     assert (best["model"], best["value"]) == (training.pointer().best.key, 0.25)
 
 
+def test_series_without_rounds_fails_if_nobody_scores(world, training):
+    key = "digits/0/model.safetensors"
+    world.bucket.put(key, safetensors.numpy.save(tensors(0, 400)))
+    evaluation = {"deadlineSeconds": 1}
+    apply(training, "12", rounds=0, evaluation=evaluation, initialModel={"key": key})
+    world.operator()
+    condition = training.until("NoScores")
+    assert condition["status"] == "False"
+    assert "AggregationRound" not in condition["message"]
+
+
 def test_series_without_rounds_succeeds_without_creating_one(world, training):
     key = "digits/0/model.safetensors"
     world.bucket.put(key, safetensors.numpy.save(tensors(0, 400)))

@@ -72,3 +72,18 @@ def test_site_is_the_worst_only_if_the_direction_is_known():
         "examples": "40",
         "notes": "",
     }
+
+
+def test_infinite_score_is_the_worst_and_its_metric_stays_in_view():
+    organs = {f"dice/{index}": 0.5 for index in range(13)}
+    report = scored(north=organs | {"hd95": 4.9}, south=organs | {"hd95": math.inf})
+    header, row = evaluations.model_table(report)
+    assert (header[1:3], row[1:3]) == (["mean hd95", "worst site"], ["4.9", "inf (south)"])
+    assert evaluations.describe(report.evaluations[0], "hd95").endswith("worst inf (south)")
+
+
+def test_mean_that_lacks_a_site_has_its_own_number_of_examples():
+    report = scored(north={"loss": 25766.4, "dice": 0.5}, south={"loss": 25766.4})
+    _, row = evaluations.model_table(report)
+    assert row[1] == "25766"
+    assert row[-2:] == ["40", "dice at 1 of 2 sites (n=10)"]
