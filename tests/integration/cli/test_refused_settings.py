@@ -162,6 +162,17 @@ def test_noise_stays_once_the_first_update_has_arrived(bucket, run):
     assert run(template=noisy(0.5))[0] == 2
 
 
+def test_series_that_has_finished_before_its_later_rounds_stays_finished(bucket, run):
+    fill(bucket)
+    assert run()[0] == 0
+    finished = pointer(bucket)
+    assert run(rounds=2)[0] == 0
+    assert run()[0] == 2
+
+    bucket.put(POINTER, finished.to_json())  # as an earlier release wrote for fewer rounds
+    assert (run()[0], pointer(bucket)) == (0, finished)
+
+
 def test_three_last_failures_fail_a_series_unless_it_has_finished(bucket, run, command, tmp_path):
     fill(bucket, rounds=(1, 2, 3, 4), spoil=(2, 3, 4))
     fields = {"rounds": 4, "onRoundFailure": "Skip", "template": adam(invalidUpdatePolicy="Fail")}
