@@ -240,7 +240,7 @@ def initial_model_warnings(
         f"spec.initialModel {output.name}/{series.initial_model} was replaced after "
         f"the series started (ETag {used}, now {current}). The rounds descend from the old "
         "model and ignore the new one: to train it, list the first round in spec.discardedRounds, "
-        "or start a series with other output keys"
+        "or start a series under another prefix"
     )
     return (ModelWarning(WarningCode.INITIAL_MODEL_REPLACED, message),)
 

@@ -67,7 +67,7 @@ def review_discards(series: SeriesSpec, output: Bucket, progress: SeriesProgress
         if restart is not None and _leaves_no_model(series, restart):
             problems.append(
                 f"spec.discardedRounds names round {entry}, but no earlier model exists, because "
-                "the series has no spec.initialModel: start a series with other output keys"
+                "the series has no spec.initialModel: start a series under another prefix"
             )
             continue
         if restart is not None and rounds.would_reveal_update(restart):
