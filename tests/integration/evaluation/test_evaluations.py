@@ -27,6 +27,8 @@ from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.reason import WarningCode
 from gradsharding.reason.rejection_code import OTHER_MODEL
 from gradsharding.rounds.collection.config_files import config_files
+from gradsharding.sdk import UsageError
+from gradsharding.sdk.inspection.plan import execute_plan
 from gradsharding.sdk.inspection.report import SeriesReader
 from gradsharding.sdk.session.runtime import Runtime
 from gradsharding.series.edits import check_edit
@@ -565,6 +567,12 @@ def test_report_without_rounds_fails_without_scores_and_adds_late_ones(world):
     assert report.state == "Finished"
     assert report.evaluations[0].metrics["loss"].sites == {"north": 0.25}
     assert "maxNumExamples" in report.evaluations[0].invalid["south"]
+
+
+def test_series_without_rounds_has_none_to_plan(world):
+    runtime = Runtime(open_buckets=lambda *_: (world.bucket, world.bucket))
+    with pytest.raises(UsageError, match="no rounds"):
+        execute_plan(world.start(rounds=0).spec, runtime, compare=False)
 
 
 def test_score_that_was_frozen_without_rounds_stays(world):

@@ -22,7 +22,7 @@ from gradsharding.sdk.inspection.preview import preview
 from gradsharding.sdk.inspection.site_needs import UnplannedRound, describe_site
 from gradsharding.sdk.inspection.storage import RoundBytes, series_storage, stored_sizes
 from gradsharding.sdk.inspection.waiting_cost import waiting_cost
-from gradsharding.sdk.session.arguments import require_posix
+from gradsharding.sdk.session.arguments import UsageError, require_posix
 from gradsharding.sdk.session.resources import Resource, read_resource
 from gradsharding.sdk.session.round_choice import (
     any_round,
@@ -274,11 +274,15 @@ def _member_upload(series: SeriesSpec, spec: RoundSpec, output: Bucket) -> Uploa
 
 
 def _default_round(series: SeriesSpec, output: Bucket) -> int:
+    if not series.rounds:
+        raise UsageError(
+            f"The series {series.name} has no rounds to plan: it only scores its model."
+        )
     newest = newest_committed(series, output)
     current = current_round(series, output, newest)
     if current is not None:
         return current
-    return max(series.first_round, series.last_round) if newest is None else newest
+    return series.last_round if newest is None else newest
 
 
 def _estimate(row: EstimateRow) -> CostEstimate:
