@@ -2,9 +2,11 @@
 
 import pytest
 import torch
+from torch.optim.lr_scheduler import LambdaLR
 from training.trainers import BeforeStep, assert_holds, logged, make_trainer, tiny_gpt2, told
 from transformers import ProgressCallback, TrainingArguments
 
+from gradsharding.errors import SettingsError
 from gradsharding.training import federate
 
 
@@ -87,12 +89,34 @@ def test_second_train_resumes_beyond_the_epochs(start_series, tmp_path):
     assert trainer.args.to_dict() == given
 
 
-def test_own_schedule_is_left_alone(start_series, tmp_path):
-    series = start_series(tiny_gpt2(), ["north"], 2)
-    trainer = make_trainer(tmp_path, logging_steps=1)
+def with_own_schedule(folder, length, **settings):
+    """Return a Trainer whose rate is negative after ``length`` steps."""
+    trainer = make_trainer(folder, logging_steps=1, **settings)
     trainer.optimizer = torch.optim.SGD(trainer.model.parameters(), 0.1)
-    trainer.lr_scheduler = torch.optim.lr_scheduler.LambdaLR(trainer.optimizer, lambda _: 0.5)
+    trainer.lr_scheduler = LambdaLR(trainer.optimizer, lambda step: 1 - step / length)
+    return trainer
+
+
+def test_own_schedule_is_never_run_past_the_epochs(start_series, tmp_path):
+    series = start_series(tiny_gpt2(), ["north"], 2)
+    trainer = with_own_schedule(tmp_path, 18)
+    federate(trainer, steps=10, **series.arguments("north"))
+    with pytest.raises(SettingsError, match="max_steps=20"):
+        trainer.train()
+    assert trainer.state.global_step == 0
+
+    trainer = with_own_schedule(tmp_path, 20, max_steps=20)
     federate(trainer, steps=10, **series.arguments("north"))
     trainer.train()
+    assert rates_of(trainer) == pytest.approx([left / 200 for left in range(20, 0, -1)])
+    assert_holds(trainer.model, series.model(2))
 
-    assert rates_of(trainer) == [0.05] * 20
+
+def test_own_schedule_that_suffices_is_left_alone(start_series, tmp_path, caplog):
+    series = start_series(tiny_gpt2(), ["north"], 2)
+    trainer = with_own_schedule(tmp_path, 18)
+    federate(trainer, steps=2, **series.arguments("north"))
+    trainer.train()
+
+    assert rates_of(trainer) == pytest.approx([left / 180 for left in range(18, 14, -1)])
+    assert told(caplog) == []

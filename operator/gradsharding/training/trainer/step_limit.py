@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.optim.lr_scheduler import LambdaLR
 
+from gradsharding.errors import SettingsError
 from gradsharding.training.trainer.learning_rate import apply_schedule
 
 if TYPE_CHECKING:
@@ -26,8 +27,7 @@ class StepLimit:
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
-        # A layerwise optimizer hides its schedules in hooks, where they would decay to zero.
-        self._follows_series = trainer.args.max_steps <= 0 and "layerwise" not in trainer.args.optim
+        self._follows_series = trainer.args.max_steps <= 0
         self._steps_per_epoch = 1
         self._series_end = 0
 
@@ -48,12 +48,28 @@ class StepLimit:
             self._trainer.set_initial_training_values = plan
 
     def cover(self, series_end: int) -> None:
-        """Raise the limit to the step at which the series will end, but never lower it."""
+        """Raise the limit to the step at which the series will end, but never lower it.
+
+        Raises:
+            SettingsError: Training begins with too low a limit, and a schedule of a fixed length.
+        """
         if not self._follows_series or series_end <= self._series_end:
             return
-        self._series_end = series_end
         trainer = self._trainer
         state = trainer.state
+        # Past its planned end, a schedule that we cannot rebuild may give a zero or negative rate.
+        # A layerwise optimizer hides its schedules in hooks.
+        if not trainer._created_lr_scheduler or "layerwise" in trainer.args.optim:
+            self._follows_series = False
+            if series_end > state.max_steps:
+                raise SettingsError(
+                    f"the Trainer's epochs end at step {state.max_steps}, but the series can run "
+                    f"until step {series_end}, and federate cannot lengthen a custom or layerwise "
+                    f"learning rate schedule: set max_steps={series_end}, and plan a custom "
+                    "schedule for that many steps"
+                )
+            return
+        self._series_end = series_end
         if state.global_step >= state.max_steps:  # rounds were added during the last one
             trainer.control.should_training_stop = False
         state.max_steps = max(state.max_steps, series_end)
@@ -63,7 +79,7 @@ class StepLimit:
             for name in ("training_bar", "training_tracker"):  # in a terminal, and in a notebook
                 if (bar := getattr(callback, name, None)) is not None:
                     bar.total = state.max_steps
-        if trainer._created_lr_scheduler and type(trainer.lr_scheduler) is LambdaLR:
+        if type(trainer.lr_scheduler) is LambdaLR:
             self._stretch_schedule()
 
     def _stretch_schedule(self) -> None:
