@@ -422,9 +422,10 @@ def test_init_excludes_tensors(init, options):
 def test_init_excludes_buffers_that_an_adapter_lacks(init):
     adapter = {"base_model.model.conv.lora_A.weight": np.ones((2, 2), np.float32)}
     save_file(adapter, "adapter.safetensors")
-    status, _, err = init("adapter.safetensors", "--exclude", "*.clasifier.*")
-    assert status == 2
-    assert "*.running_*" in err
+    for mistaken in ("*.clasifier.*", "*clasifier*", "conv", "*.lora_A"):
+        status, _, err = init("adapter.safetensors", "--exclude", mistaken)
+        assert status == 2
+        assert "*.running_*" in err
 
     status, _, _ = init("adapter.safetensors", "--exclude", "*.running_*")
     assert status == 0
