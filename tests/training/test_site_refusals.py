@@ -34,6 +34,7 @@ from gradsharding.errors import ModelWarning, SettingsError, UpdateError
 from gradsharding.formats.metadata import preparation
 from gradsharding.torch import load_aggregate, save_update
 from gradsharding.training import Site, federate
+from gradsharding.training.trainer.texts import size_of
 
 TINY = {
     "vocab_size": VOCABULARY,
@@ -161,13 +162,49 @@ def test_other_alpha_is_refused_but_other_dropout_is_not(start_series, tmp_path,
     assert told(caplog) == []
 
 
-def test_strict_load_refuses_another_order_of_labels(tmp_path):
-    def classifier(*labels):
-        return BertForSequenceClassification(BertConfig(**TINY, id2label=dict(enumerate(labels))))
+def labeled(*labels):
+    return BertForSequenceClassification(BertConfig(**TINY, id2label=dict(enumerate(labels))))
 
-    saved = classifier("bad", "good")
-    path = save_update(saved, tmp_path / "model.safetensors", num_examples=1)
-    swapped = classifier("good", "bad")
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "field"),
+    [
+        (adapted, partial(adapted, lora_alpha=32), "lora_alpha"),
+        (partial(labeled, "bad", "good"), partial(labeled, "good", "bad"), "id2label"),
+    ],
+    ids=["adapter", "labels"],
+)
+def test_site_that_joins_later_is_compared_with_the_series_config(
+    start_series, tmp_path, right, wrong, field
+):
+    if right is adapted:
+        adapter_folder(tmp_path)
+    else:
+        right().save_pretrained(tmp_path)
+    series = start_series(tmp_path, ["north"], 2)
+    with Site(right(), **series.arguments("north")) as site:
+        next(site.rounds())
+        site.submit(num_examples=1)
+    wait_for("the round", partial(series.is_collecting, 2), PATIENCE)
+    with (
+        pytest.raises(UpdateError, match=field),
+        Site(wrong(), **series.arguments("north")) as site,
+    ):
+        next(site.rounds())
+
+    take_part(series, right(), lambda: None)
+    assert series.wait().succeeded
+
+
+@pytest.mark.parametrize("is_folder", [False, True], ids=["update", "folder"])
+def test_strict_load_refuses_another_order_of_labels(tmp_path, is_folder):
+    saved = labeled("bad", "good")
+    if is_folder:
+        saved.save_pretrained(tmp_path)
+        path = tmp_path
+    else:
+        path = save_update(saved, tmp_path / "model.safetensors", num_examples=1)
+    swapped = labeled("good", "bad")
     before = {name: value.clone() for name, value in swapped.state_dict().items()}
     with pytest.raises(UpdateError, match="id2label"):
         load_aggregate(swapped, path)
@@ -175,7 +212,7 @@ def test_strict_load_refuses_another_order_of_labels(tmp_path):
 
     with pytest.warns(ModelWarning, match="id2label"):
         load_aggregate(swapped, path, strict=False)
-    model = classifier("bad", "good")
+    model = labeled("bad", "good")
     load_aggregate(model, path)
     assert_holds(model, saved.state_dict())
 
@@ -202,16 +239,28 @@ def test_tied_model_is_refused_by_an_untied_series(start_series, tmp_path, first
     assert_holds(model, series.model(2))
 
 
-@pytest.mark.parametrize("change", [1e-3, torch.nan], ids=["noise", "diverged"])
-def test_copies_of_a_tie_may_differ_by_a_rounds_noise_or_share_a_nan(tmp_path, change):
+def with_changed_copies(folder, change, metadata=None):
     tensors = {name: value.clone() for name, value in tiny_gpt2().state_dict().items()}
     for name in ("lm_head.weight", "transformer.wte.weight"):
         tensors[name][:4] += change * torch.randn(4, 8)
-    path = tmp_path / "model.safetensors"
-    metadata = {"gradsharding.num_examples": "3"} if change == 1e-3 else None
-    safetensors.torch.save_file(tensors, path, metadata)
+    safetensors.torch.save_file(tensors, folder / "model.safetensors", metadata)
+    return folder / "model.safetensors"
 
+
+def test_copies_of_a_tie_may_share_a_nan(tmp_path):
+    path = with_changed_copies(tmp_path, torch.nan)
     assert "lm_head.weight" in load_aggregate(tiny_gpt2(seed=1), path)
+
+
+@pytest.mark.parametrize(("noise", "as_delta"), [(1e-3, False), (1, True)])
+def test_copies_of_a_tie_that_a_rounds_noise_explains_only_warn(tmp_path, noise, as_delta):
+    path = with_changed_copies(tmp_path, noise, {"gradsharding.num_examples": "3"})
+    with pytest.warns(ModelWarning, match=r"lm_head\.weight"):
+        assert "lm_head.weight" in load_aggregate(tiny_gpt2(seed=1), path, as_delta=as_delta)
+
+    path = with_changed_copies(tmp_path, noise)
+    with pytest.raises(UpdateError, match=r"lm_head\.weight"):
+        load_aggregate(tiny_gpt2(seed=1), path, as_delta=as_delta)
 
 
 def words(order=range(VOCABULARY - 2), added=()):
@@ -286,3 +335,7 @@ def test_weight_counts_texts_unless_the_packing_hides_them(
 
     header = header_of(series, 1)
     assert (header["num_examples"], header[preparation.COUNT_UNIT]) == (count, unit)
+
+
+def test_own_column_of_lengths_is_not_taken_for_packing():
+    assert size_of(Dataset.from_dict({"seq_lengths": [5, 7, 9]})) == 3

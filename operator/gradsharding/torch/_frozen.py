@@ -37,7 +37,7 @@ _REPLACED = ("original_module", "token_adapter")
 
 
 def note_adapter(state: State, naming: Naming, metadata: Mapping[str, str]) -> None:
-    """Record what ``check_adapter`` compares with, when an adapter's file is loaded."""
+    """Record what the checks below compare with, when an adapter's file is loaded."""
     notes = _notes(state)
     notes["mark"] = frozen.marked_frozen(metadata)
     # Earlier records stay: with overlap, a model is loaded between the training and the next save.
@@ -51,13 +51,9 @@ def check_adapter(
     """Check what a saved adapter lacks, and return the metadata with its sketches.
 
     Tensors that the patterns leave out are not sketched. With DTensors, all ranks must call this.
-
-    Raises:
-        UpdateError: Training has changed tensors outside the adapter.
     """
     if not naming.is_adapter:
         return {}
-    _check_unchanged(state, include or "*", exclude)
     weights = _frozen_weights(state, naming, include or "*", exclude)
     sketches = {
         name: sketch
@@ -138,13 +134,18 @@ def _drawn_at_random(
     ]
 
 
-def _check_unchanged(state: State, include: Sequence[str], exclude: Sequence[str]) -> None:
+def check_unchanged(
+    state: State, naming: Naming, include: Sequence[str], exclude: Sequence[str]
+) -> None:
+    """Raise UpdateError if training has changed tensors outside an adapter since its first load."""
+    if not naming.is_adapter:
+        return
     buffers = _buffer_names(state)
     changed = [
         name
         for name in changed_since(_notes(state).get("checksums", {}), state.tensors)
         # A pattern such as "*lora_*" does not show that the user has thought of the buffers.
-        if is_chosen(frozen.spellings(name), "*" if name in buffers else include, exclude)
+        if is_chosen(frozen.spellings(name), "*" if name in buffers else include or "*", exclude)
     ]
     if changed:
         raise UpdateError(

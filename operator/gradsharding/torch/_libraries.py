@@ -17,7 +17,7 @@ from gradsharding.formats.model_config import meaning_of
 from gradsharding.torch._blocks import is_sharded
 from gradsharding.torch.state import ALL, State
 
-CONFIG_FILE = "adapter_config.json"
+_CONFIG_FILE = "adapter_config.json"
 _PREFIX = "base_model.model."
 _PROMPT = "prompt_embeddings"
 
@@ -145,7 +145,7 @@ def adapter_meaning(library: LibraryModel | None) -> dict[str, Any]:
     text = json.dumps(
         config, default=lambda value: list(value) if isinstance(value, set) else str(value)
     )
-    return meaning_of({CONFIG_FILE: text.encode()})
+    return meaning_of({_CONFIG_FILE: text.encode()})
 
 
 def head_mark(state: State, saved: Mapping[str, str]) -> dict[str, str]:

@@ -22,7 +22,7 @@ from gradsharding.model_files.matching import matching_tensors, warn_if_partial
 from gradsharding.model_files.reading import stored_tensors, whole
 from gradsharding.reason import WarningCode
 from gradsharding.torch._blocks import is_sharded, own_blocks
-from gradsharding.torch._conflicts import conflicts
+from gradsharding.torch._conflicts import check_conflicts
 from gradsharding.torch._frozen import note_adapter
 from gradsharding.torch._libraries import library_model
 from gradsharding.torch._naming import Naming, naming_of, unwrapped
@@ -79,11 +79,12 @@ def plan_load(
     strict: bool,
     as_delta: bool,
     is_shared: Callable[[str], bool] | None = None,
+    config_folder: str | None = None,
 ) -> LoadPlan:
     """Match a file to a model and issue all warnings, without changing the model.
 
     ``is_shared`` selects among the file's names. The model must then have all of those tensors,
-    and may have any others without a warning.
+    and may have any others without a warning. ``config_folder`` defaults to the file's folder.
 
     Raises:
         UpdateError: As for ``load_aggregate``.
@@ -136,10 +137,16 @@ def plan_load(
             f"the series aggregates {listed(sorted(unknown))} of {path}, which the model lacks: "
             "create the same model as the series has"
         )
-    for code, message in conflicts(path, located, state, naming, found):
-        if strict or is_shared is not None:
-            raise UpdateError(message)
-        warn(code, message)
+    check_conflicts(
+        path,
+        located,
+        state,
+        naming,
+        found,
+        strict=strict or is_shared is not None,
+        as_delta=as_delta,
+        config_folder=config_folder,
+    )
     if naming.is_adapter:
         note_adapter(state, naming, located.metadata)
 

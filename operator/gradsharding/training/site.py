@@ -171,7 +171,7 @@ class Site:
         self._should_interrupt: Callable[[], bool] | None = None
         """Set by ``federate``. If it is true on rank 0, a wait raises ``Interrupted``."""
         self._on_first_model: Callable[[Offer], None] | None = None
-        """Set by ``federate``. The first model then comes with its config, for this to check."""
+        """Set by ``federate``. It is called once the first global model is loaded."""
         self._entry: OpenSite | None = None
         self._exchange: Exchange | None = None
         self._federation: Federation | None = None
@@ -448,7 +448,8 @@ class Site:
         return self._enter(self._fetch_model())
 
     def _fetch_model(self, *, as_evaluator: bool = False) -> Offer:
-        self._start(partial(_fetch, with_config=self._on_first_model is not None))
+        # Only the first model is compared with its config, which later ones repeat.
+        self._start(partial(_fetch, with_config=not self._weights.shared))
         return self._receive(as_evaluator=as_evaluator)
 
     def _load(self, offer: Offer) -> None:

@@ -36,7 +36,7 @@ class Offer:
         model_number: For a site that only scores, the number of the model to score, if there is one.
         has_sample: Whether only some members train in the round.
         only_scores: Whether the series has no rounds, so that every member only scores.
-        tokenizer: The path on rank 0 of the model's ``tokenizer.json``, if that was downloaded.
+        config_folder: The folder on rank 0 with the model's config files, if they were downloaded.
     """
 
     round: int
@@ -57,7 +57,7 @@ class Offer:
     model_number: int | None = None
     has_sample: bool = False
     only_scores: bool = False
-    tokenizer: str | None = None
+    config_folder: str | None = None
 
     @property
     def settings(self) -> dict[str, Any]:

@@ -162,7 +162,6 @@ class Participant:
         has_base = pointer.validation is not None and pointer.validation.has_base
         is_evaluator = self._federation.is_evaluator
         scores = pointer.evaluation if is_evaluator or pointer.only_scores else None
-        tokenizer = files.model_folder / "tokenizer.json"
         return Offer(
             round=assignment.round,
             rounds=assignment.rounds,
@@ -182,7 +181,7 @@ class Participant:
             model_number=None if scores is None else evaluated_model(scores),
             has_sample=pointer.sample is not None,
             only_scores=pointer.only_scores,
-            tokenizer=str(tokenizer) if tokenizer.is_file() else None,
+            config_folder=str(files.model_folder) if files.model_folder.is_dir() else None,
         )
 
     def watch(self) -> None:

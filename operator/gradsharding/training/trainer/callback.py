@@ -267,7 +267,7 @@ class SeriesCallback(TrainerCallback):  # type: ignore[misc]
         """Refuse a tokenizer that does not fit the series, before any step or score."""
         site = self._site
         if not texts.has_own_embeddings(self._trainer, site._weights.shared, offer.exclude):
-            check = partial(texts.check_token_ids, self._trainer, offer.tokenizer)
+            check = partial(texts.check_token_ids, self._trainer, offer.config_folder)
             site._ranks.from_first("rounds", check)
             site._weights.marks |= texts.vocabulary_mark(self._trainer)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from transformers import PreTrainedTokenizerFast
@@ -39,7 +40,9 @@ def _count(dataset: Any) -> int:
 
 
 def _lists_texts(dataset: Any) -> bool:
-    return _TEXT_LENGTHS in (getattr(dataset, "column_names", None) or ())
+    has_column = _TEXT_LENGTHS in (getattr(dataset, "column_names", None) or ())
+    # A user's own column of that name may hold one number per row. Only a list has a feature.
+    return has_column and hasattr(dataset.features[_TEXT_LENGTHS], "feature")
 
 
 def preparation_marks(trainer: Trainer, num_examples: int | None) -> dict[str, str]:
@@ -84,12 +87,12 @@ def has_own_embeddings(trainer: Trainer, shared: frozenset[str], exclude: Sequen
     return weight.requires_grad or not is_common
 
 
-def check_token_ids(trainer: Trainer, path: str | None) -> None:
+def check_token_ids(trainer: Trainer, config_folder: str | None) -> None:
     """Raise SettingsError if a token has another ID than in the series' ``tokenizer.json``."""
     expected: dict[str, int] = {}
-    if path is not None:
+    if config_folder is not None and (path := Path(config_folder, "tokenizer.json")).is_file():
         with suppress(Exception):  # the library's only error type, also for a newer release's file
-            expected = PreTrainedTokenizerFast(tokenizer_file=path).get_vocab()
+            expected = PreTrainedTokenizerFast(tokenizer_file=str(path)).get_vocab()
     own = _vocabulary(trainer)
     moved = sorted(token for token in own.keys() & expected.keys() if own[token] != expected[token])
     if moved:
