@@ -11,6 +11,7 @@ from analysis.planned_rounds import PlannedRound
 from analysis.table_cells import DEFAULT_LIMIT, MODELS, OURS
 
 from gradsharding.planning.estimates.cost import Work, effort, of_readers, of_updates
+from gradsharding.planning.inputs.sampling import SAMPLED_TENSORS
 from gradsharding.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
 from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, egress_usd
 from gradsharding.sdk.inspection.waiting_cost import HOUR, WaitingCost, waiting_cost
@@ -61,16 +62,22 @@ def predictions(table: Mapping[str, Any]) -> list[Prediction]:
             planned = PlannedRound(
                 model.layout, CLIENTS, cell.encoding, cell.memory_mib, cell.limit
             )
+            usd = planned.usd - planned.sampling_usd  # the measured rounds sampled no values
             prediction = Prediction(
                 planned,
                 function_error=planned.function_seconds / row.function_seconds - 1,
                 time_error=planned.seconds / row.seconds - 1,
-                cost_error=1000 * planned.usd / row.usd - 1,
+                cost_error=1000 * usd / row.usd - 1,
                 coordinator_seconds=row.seconds - row.function_seconds,
                 measured_seconds=row.seconds,
             )
             found.append(prediction)
     return found
+
+
+def sampling_usd() -> float:
+    """Return the most that the coordinator's samples of the updates' values cost per round."""
+    return CLIENTS * SAMPLED_TENSORS * PRICES.get
 
 
 def egress_per_round(model: str, encoding: str = "F32") -> float:
