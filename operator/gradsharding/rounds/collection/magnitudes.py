@@ -20,12 +20,14 @@ if TYPE_CHECKING:
     from gradsharding.rounds.collection.samples import Magnitude
 
 _MAX_GROWTH = 100
+_MAX_STRAYED_GROWTH = 10
+"""Applies to an update whose step is ``_MAX_GROWTH`` times the usual one, and has other signs."""
 _HARMLESS = 1.0
 """Below this size, honest gradients and models that start near zero differ by any factor."""
 
 IF_INTENDED = "the coordinator can list their tensors in aggregation.buffers"
 _HUGE = (
-    f"its values are over {_MAX_GROWTH} times the usual size, so it would ruin the mean: lower the "
+    "its values are far larger than the other updates', so it would ruin the mean: lower the "
     f"learning rate, and check that the inputs are scaled. If such values are right, {IF_INTENDED}"
 )
 _LOOKS = {
@@ -57,11 +59,12 @@ def reject_by_magnitude(
     for group in groups.values():
         group.sort(key=lambda sampled: sampled.magnitude.size)
         reasons = dict.fromkeys(_huge(group), _HUGE)
+        others = [sampled for sampled in group if sampled.update.key not in reasons]
         if rules.is_open:
-            reasons |= _mixed(group)
+            reasons |= _mixed(others)
         elif rules.has_base or rules.content == WEIGHTS or not follows_round:
             # Otherwise the model is itself a mean of deltas.
-            reasons |= _other_content(group, rules.content, follows_round=follows_round)
+            reasons |= _other_content(others, rules.content, follows_round=follows_round)
         rejections += [
             Rejection(update.key, update.etag, reasons[update.key])
             for update, _ in group
@@ -74,13 +77,19 @@ def _huge(ascending: Sequence[_Sampled]) -> list[str]:
     """Return the keys of the updates that dwarf both the model and the usual update."""
     if len(ascending) < 2:
         return []
-    usual = median_low(sampled.magnitude.size for sampled in ascending[:-1])
-    return [
-        update.key
-        for update, own in ascending
-        if own.size > max(_HARMLESS, _MAX_GROWTH * max(usual, own.model))
-        and not _may_be_larger_site(_Sampled(update, own), ascending)
-    ]
+    others = [sampled.magnitude for sampled in ascending[:-1]]
+    usual_size = median_low(magnitude.size for magnitude in others)
+    usual_step = median_low(magnitude.step for magnitude in others)
+    keys = []
+    for sampled in ascending:
+        own = sampled.magnitude
+        # The model grows in training, so by size alone a diverged site would pass in a later round.
+        has_strayed = own.step > _MAX_GROWTH * usual_step > 0 and not own.agrees(others[0])
+        growth = _MAX_STRAYED_GROWTH if has_strayed else _MAX_GROWTH
+        limit = max(_HARMLESS, growth * usual_size, growth * own.model)
+        if own.size > limit and not _may_be_larger_site(sampled, ascending):
+            keys.append(sampled.update.key)
+    return keys
 
 
 def _may_be_larger_site(large: _Sampled, ascending: Sequence[_Sampled]) -> bool:
@@ -90,7 +99,9 @@ def _may_be_larger_site(large: _Sampled, ascending: Sequence[_Sampled]) -> bool:
         return True
     smallest = first.magnitude
     has_same_signs = large.magnitude.agrees(smallest)
-    if large.magnitude.model:  # trained weights and their deltas would resemble it or zero
+    # A model that every update dwarfs is only a placeholder, such as an identity matrix for XᵀX.
+    if smallest.model and smallest.size < max(_HARMLESS, 10 * smallest.model):
+        # Trained weights would resemble the model, and their deltas zero.
         return has_same_signs and smallest.resembles is None
     # Without a model, only two other updates that agree show which signs are right.
     are_signs_known = second.update is not large.update and second.magnitude.agrees(smallest)
@@ -125,17 +136,23 @@ def _other_content(
 def _are_alike(*pair: _Sampled) -> bool:
     """Check whether two updates may be the same statistic of more and of less data."""
     small, large = sorted(pair, key=lambda sampled: sampled.magnitude.size)
+    if small.magnitude.may_be_empty_rows:
+        return True
     return large.magnitude.agrees(small.magnitude) or large.has_data_for(small)
 
 
 def _mixed(group: Sequence[_Sampled]) -> dict[str, str]:
     """Reject the minority if marked deltas meet unmarked weights. Returns reasons by key."""
     deltas = [sampled for sampled in group if sampled.update.content == DELTAS]
-    largest = max((magnitude.size for _, magnitude in deltas), default=0.0)
+    if not deltas:
+        return {}
+    largest = max(deltas, key=lambda sampled: sampled.magnitude.size)
     weights = [
-        update
-        for update, magnitude in group
-        if update.content is None and magnitude.size > 10 * largest > 0
+        sampled.update
+        for sampled in group
+        if sampled.update.content is None
+        and sampled.magnitude.size > 10 * largest.magnitude.size > 0
+        and not _are_alike(sampled, largest)
     ]
     if not weights:
         return {}

@@ -68,6 +68,16 @@ class Magnitude(NamedTuple):
             return DELTAS
         return WEIGHTS if 2 * self.distance < self.model else None
 
+    @property
+    def step(self) -> float:
+        """The size of what training changed, in weights or deltas. 0 if the model is unknown."""
+        return min(self.size, self.distance)
+
+    @property
+    def may_be_empty_rows(self) -> bool:
+        """Whether it is a few zeros, as from a site that has no data for some clusters or classes."""
+        return not self.size and self.values <= 2 * _VALUES
+
     def agrees(self, other: Magnitude) -> bool:
         """Whether nine in ten signs are equal, as between counts, or weights from one start."""
         return 10 * (self.negative ^ other.negative).bit_count() < self.values

@@ -1,5 +1,7 @@
 """A round rejects huge values and the wrong content, but no honest statistic."""
 
+from itertools import permutations
+
 import numpy as np
 import pytest
 import safetensors.numpy
@@ -77,13 +79,40 @@ def test_diverged_site_does_not_reach_the_model(bucket, platform, dtype):
         ([trained(1), trained(2), normal(3, 50)], {}, [2]),
         ([trained(1), normal(2, 50)], {}, []),
         ([normal(1, 0.1), normal(2, 0.1), normal(3, 50)], {}, []),
-        ([trained(1), trained(2), normal(3, 5)], AFTER_MODEL, []),
+        ([trained(1), trained(2), normal(3, 5)], AFTER_MODEL, [2]),
+        ([step(1), step(2), normal(3, 5)], DELTAS_ON_BASE, [2]),
+        ([trained(1), trained(2), normal(3, 5)], {}, []),
+        ([trained(1), trained(2), 50 * trained(3)], AFTER_MODEL, []),
+        ([MODEL + normal(1, 0.1), MODEL + normal(2, 0.1), normal(3, 5)], AFTER_MODEL, []),
+        ([MODEL, MODEL, normal(3, 5)], AFTER_MODEL, []),
         ([normal(1, 50)], AFTER_MODEL, []),
     ],
 )
 def test_huge_values_need_evidence(bucket, updates, changes, expected):
     fill(bucket, updates)
     assert rejected(bucket, **changes) == expected
+
+
+@pytest.mark.parametrize(
+    ("model", "odd"), [(0.001, 0.5), (1, 5)], ids=["below 1", "like the model"]
+)
+def test_large_step_alone_rejects_nothing(bucket, model, odd):
+    fill(bucket, [normal(1, 1e-4), normal(2, 1e-4), normal(3, odd)], model=normal(0, model))
+    assert rejected(bucket, **DELTAS_ON_BASE) == []
+
+
+def test_verdict_does_not_depend_on_order_of_arrival_or_restarts(bucket):
+    updates = {"0": normal(1, 50), "1": step(2), "2": trained(3), "3": trained(4)}
+    put(bucket, START, MODEL)
+    for order in permutations(updates):
+        prefix = f"{''.join(order)}/"
+        round_spec = spec(**AFTER_MODEL, updates_prefix=prefix)
+        collector = Collector.of(bucket, round_spec)
+        for name in order:
+            put(bucket, f"{prefix}{name}.safetensors", updates[name])
+            found = collector.collect()
+        assert found.rejected == Collector.of(bucket, round_spec).collect().rejected
+        assert [row.key for row in found.rejected] == [f"{prefix}{n}.safetensors" for n in "01"]
 
 
 def test_reason_does_not_depend_on_other_sites_values(bucket):
@@ -160,6 +189,12 @@ def test_without_a_model_marked_deltas_do_not_mix_with_weights(bucket, unmarked,
     assert ("MixedContent" in warned(collect(bucket))) == (not expected)
 
 
+def test_unmarked_deltas_of_a_larger_site_mix_with_marked_ones(bucket):
+    put(bucket, f"{PREFIX}0.safetensors", step(1), **{CONTENT: "Deltas"})
+    put(bucket, f"{PREFIX}1.safetensors", 20 * step(2), num_examples="300")
+    assert rejected(bucket) == []
+
+
 def test_updates_are_judged_again_when_a_wrong_base_is_replaced(bucket):
     fill(bucket, [trained(1), trained(2)], model=normal(7, 10))
     round_ = make_round(bucket, spec=spec(**ON_BASE, updates_maxCount=2))
@@ -202,6 +237,29 @@ def test_statistics_of_a_far_larger_site_count_in_every_round(bucket, name, chan
     for weights in (None, EXAMPLES, (1, 1, 0)):
         put(bucket, START, np.average(updates, 0, weights), **OUTPUT_OF_A_ROUND)
         assert rejected(bucket, **changes) == []
+
+
+def test_gram_matrices_without_counts_may_start_from_the_identity(bucket):
+    fill(bucket, [gram(site) for site in range(3)], model=np.eye(64))
+    assert rejected(bucket, **AFTER_MODEL) == []
+
+
+def test_site_may_have_no_data_for_the_sampled_clusters(bucket):
+    sums = trained(1)
+    sums[16:48] = 0
+    fill(bucket, [sums, trained(2), trained(3)], **OUTPUT_OF_A_ROUND)
+    assert rejected(bucket, **AFTER_MODEL) == []
+
+
+def test_deltas_of_frozen_layers_are_no_empty_clusters(bucket):
+    def body(values):
+        layers = {f"layer{number}": values.astype("f4") for number in range(4)}
+        return safetensors.numpy.save(layers, {"num_examples": "1"} | OUTPUT_OF_A_ROUND)
+
+    bucket.put(START, body(MODEL))
+    bucket.put(f"{PREFIX}0.safetensors", body(np.zeros(SHAPE)))
+    bucket.put(f"{PREFIX}1.safetensors", body(MODEL))
+    assert rejected(bucket, **AFTER_MODEL) == [0]
 
 
 @pytest.mark.parametrize("content", ["Weights", "Deltas"])
