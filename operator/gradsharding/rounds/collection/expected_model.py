@@ -235,7 +235,10 @@ class ExpectedModel:
 def _contradicting(updates: Sequence[Update], fields: Mapping[str, Any]) -> list[Rejection]:
     configs = {update.config for update in updates if update.config}
     differences = {config: difference(json.loads(config), fields) for config in configs}
-    advice = "the value in the model's config: train with that config, or have it corrected"
+    advice = (
+        "the value in the model's config: train with that config, or have it corrected for the "
+        "next round"
+    )
     return [
         Rejection(update.key, update.etag, f"{differs}, {advice}")
         for update in updates

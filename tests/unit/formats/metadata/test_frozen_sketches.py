@@ -1,6 +1,8 @@
 """Sketches of frozen weights, as a round reads and compares them."""
 
 import pytest
+from support.memory_store import MemoryStore
+from support.small_updates import collect, put, reasons, weights
 
 from gradsharding.formats import UpdateHeader, safetensors
 from gradsharding.formats.metadata.frozen import FROZEN, Sketch, frozen_mark, marked_frozen
@@ -50,6 +52,15 @@ def test_only_another_base_model_is_rejected(marks, initial, rejected, is_warned
     assert [rejection.key for rejection in found] == [f"site-{number}" for number in rejected]
     kept = [mark for number, mark in enumerate(marks) if number not in rejected]
     assert bool(warnings_for(*kept)) == is_warned
+
+
+def test_round_rejects_the_minority():
+    marks = {"a": USUAL, "b": OTHER, "c": USUAL}
+    files = {f"{site}.safetensors": weights(1, None, {FROZEN: marks[site]}) for site in marks}
+    with MemoryStore() as store:
+        bucket = store.bucket("federation")
+        put(bucket, files)
+        assert list(reasons(collect(bucket))) == ["b.safetensors"]
 
 
 def test_the_minority_is_named_whatever_wraps_its_layers():

@@ -239,6 +239,22 @@ def test_statistics_of_a_far_larger_site_count_in_every_round(bucket, name, chan
         assert rejected(bucket, **changes) == []
 
 
+@pytest.mark.parametrize("changes", [{}, AFTER_MODEL], ids=["open", "after a prior"])
+def test_counts_need_no_number_of_examples(bucket, changes):
+    fill(bucket, [STATISTICS["counts"](site) for site in range(3)], model=np.ones(SHAPE))
+    assert rejected(bucket, **changes) == []
+
+
+def test_closed_forms_may_be_far_smaller_than_a_random_start(bucket):
+    fill(bucket, [normal(1, 0.01), normal(2, 0.1)])
+    assert rejected(bucket, **AFTER_MODEL) == []
+
+
+def test_a_delta_may_resemble_the_last_mean_of_deltas(bucket):
+    fill(bucket, [trained(1), step(2)], **OUTPUT_OF_A_ROUND)
+    assert rejected(bucket, **AFTER_MODEL, updates_content="Deltas") == []
+
+
 def test_gram_matrices_without_counts_may_start_from_the_identity(bucket):
     fill(bucket, [gram(site) for site in range(3)], model=np.eye(64))
     assert rejected(bucket, **AFTER_MODEL) == []
@@ -268,6 +284,18 @@ def test_gradients_may_shrink_by_any_factor(bucket, content, factors):
     updates = [factor * trained(seed) for seed, factor in enumerate(factors, 1)]
     fill(bucket, updates, **OUTPUT_OF_A_ROUND)
     assert rejected(bucket, **AFTER_MODEL, updates_content=content) == []
+
+
+def test_late_delta_may_dwarf_those_of_a_converged_model(bucket):
+    put(bucket, START, MODEL)
+    deltas = {"early/a": normal(1, 0.2), f"{PREFIX}b": step(2) / 100, f"{PREFIX}c": step(3) / 100}
+    for name, values in deltas.items():
+        put(bucket, f"{name}.safetensors", values, **{CONTENT: "Deltas"})
+    earlier = {"round": 1, "prefix": "early/", "outputKey": "skipped.safetensors"}
+    late = {"round": 2, "exponent": 0, "rounds": [earlier]}
+    members = [{"name": name} for name in "abc"]
+    found = collect(bucket, **DELTAS_ON_BASE, members=members, lateUpdates=late)
+    assert [entry.update.magnitude is not None for entry in found.accepted] == [True] * 3
 
 
 def test_centroids_may_start_from_zeros_and_be_empty(bucket):
