@@ -149,6 +149,8 @@ class AccessDocument:
         backlog: For an evaluator, the earlier models that await its scores, oldest first.
         scores_due: When the runner stops waiting for those scores and for the current model's, in
             Unix seconds, by the model's key. Empty if the runner's release does not say.
+        is_for_secret: Whether only the operator has invited the member. It may have withheld the
+            invitation from the member's Secret.
     """
 
     invitation: Invitation
@@ -161,6 +163,7 @@ class AccessDocument:
     is_certain: bool | None = None
     backlog: tuple[UnscoredModel, ...] = ()
     scores_due: dict[str, int] = field(default_factory=dict)
+    is_for_secret: bool = False
 
     def all_urls(self) -> list[str]:
         """List every URL of the document. Treat them as secrets."""
@@ -190,6 +193,8 @@ class AccessDocument:
             document["scores_due"] = self.scores_due
         if self.is_certain is not None:
             document["is_certain"] = self.is_certain
+        if self.is_for_secret:
+            document["is_for_secret"] = True
         return json.dumps(document).encode()
 
 
@@ -315,4 +320,5 @@ def _access(document: dict[str, Any]) -> AccessDocument | Revocation:
         is_certain,
         tuple(map(_unscored_model, backlog)),
         {key: _count(scores_due, key) for key in scores_due},
+        document.get("is_for_secret") is True,
     )

@@ -78,6 +78,7 @@ class Entry:
     """The host and port that the stored URLs were signed for."""
     url: str = field(default="", kw_only=True, repr=False)
     """The stored URL of the document itself, from which its site gets all others."""
+    is_for_secret: bool = field(default=False, kw_only=True)
 
 
 class Documents:
@@ -176,6 +177,7 @@ class Documents:
                 receipts=document.receipts,
                 host=urlsplit(document.invitation.url).netloc,
                 url=document.invitation.url,
+                is_for_secret=document.is_for_secret,
             )
         self._known[key] = (etag, entry)
 

@@ -169,8 +169,8 @@ class MemberServices:
         return self._keeper.poll_seconds(self._reader.read())
 
     def has_invited(self, member: str) -> bool:
-        """Check whether a member has an invitation that was not revoked, even an expired one."""
-        return self._keeper.has_invitations(member)
+        """Check whether a member has an invitation from ``invite``, even an expired one."""
+        return self._keeper.has_issued(member)
 
     def invite(self, member: str, lifetime: int, replaces: bool) -> Issued:
         """Issue an invitation that works at once; see ``AccessKeeper.invite``."""

@@ -10,8 +10,10 @@ import urllib3
 from support.fake_minio import EXTRACTION, TRAILER, as_minio
 from support.series_kit import series
 
+from gradsharding.api.series import parse_series
 from gradsharding.documents.invitation import Invitation, Revocation, parse_access
 from gradsharding.errors import StoreRefused, StoreUnreachable
+from gradsharding.members.keeper import AccessKeeper
 from gradsharding.store.checks import Bench
 from gradsharding.store.credentials import Credentials
 from gradsharding.store.wire.connections import redact_signed_urls
@@ -107,6 +109,21 @@ def test_renewal_and_replacement_are_never_refused(invite, bucket, tmp_path):
         status, out, _ = invite("south", "--json", *options)
         assert (status, warning_codes(out)) == (0, ["MembersNotShielded"])
     assert fetch(tmp_path / "leaked.json") == Revocation("south", "replaced")
+
+
+def test_invitation_that_the_operator_withholds_is_no_earlier_one(invite, bucket, tmp_path):
+    members = [{"name": "north", "secretName": "for-north"}, {"name": "south"}]
+    let_urls_copy(bucket)
+    assert invite("north", members=members)[0] == 2
+    spec = parse_series(json.loads((tmp_path / "series.yaml").read_text()))
+    operator = AccessKeeper(spec, (bucket,) * 3, tuple, fills_secrets=True)
+    operator.renew(None)
+    assert list(operator.deliveries) == ["north"]
+
+    assert invite("north", members=members)[0] == 2
+    assert invite("north", "--insecure", members=members)[0] == 0
+    operator.renew(None)
+    assert invite("north", members=members)[0] == 0
 
 
 def test_check_that_cannot_run_only_warns(invite, bucket):
