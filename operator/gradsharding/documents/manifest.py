@@ -445,7 +445,7 @@ class Manifest:
     @property
     def warned(self) -> dict[str, list[str]]:
         """The members that each warning concerns, by code. Releases before 0.12.0 omit this."""
-        return dict(self.document.get("warned", {}))
+        return {code: list(told) for code, told in self.document.get("warned", {}).items()}
 
     def _nested(self, section: str, name: str) -> Any | None:
         return (self.document.get(section) or {}).get(name)
@@ -521,7 +521,7 @@ _SECURE = record(
     | {"roster": record(), "absent": record(others=_strings)}
 )
 
-WARNED = record(others=_strings)
+WARNED = record(others=record(others=text))
 _FIELDS = {
     **dict.fromkeys(("outcome", "round", "spec_digest", "content", "reason", "message"), text),
     **dict.fromkeys(("committed", "decided"), _time),

@@ -39,8 +39,12 @@ class Views:
 
     def __init__(self, manifest: Manifest, prefix: str | None) -> None:
         document = manifest.document
-        self._warnings = manifest.warnings
-        self._warned = manifest.warned
+        self._about_model = {
+            code: message
+            for code, message in manifest.warnings
+            if code == WarningCode.CONFIG_LEFT_OUT
+        }
+        self._warned: dict[str, dict[str, str]] = document.get("warned", {})
         self._own: dict[str, dict[str, list[dict[str, Any]]]] = {}
         used_prefixes = set()
         for status in ("participants", *LEFT_OUT):
@@ -68,11 +72,12 @@ class Views:
     def to_json(self, site: str) -> bytes:
         """Serialize a site's view."""
         own = self._own.get(site, {})
-        warned = {code: [site] for code, sites in self._warned.items() if site in sites}
+        # The manifest's own messages name other sites and their settings.
+        messages = {code: told[site] for code, told in self._warned.items() if site in told}
+        warned = {code: {site: message} for code, message in messages.items()}
         warnings = [
             {"code": code, "message": message}
-            for code, message in self._warnings
-            if code in warned or code == WarningCode.CONFIG_LEFT_OUT
+            for code, message in (self._about_model | messages).items()
         ]
         participants = [*own.get("participants", ()), *self._others]
         fields = {"participants": participants, "warnings": warnings, "warned": warned}

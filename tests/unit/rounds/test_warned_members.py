@@ -8,8 +8,10 @@ from support.round_kit import OUTPUT, PREFIX, document, keys_under, make_round, 
 
 from gradsharding.client.objects.manifest import ManifestCache
 from gradsharding.documents.manifest import Manifest
+from gradsharding.formats.metadata import preparation
 from gradsharding.rounds.state.keys import Keys
 from gradsharding.rounds.state.step import Calls
+from gradsharding.rounds.views import Views
 
 ALPHAS = {"8": None, "16": None, "north": "8", "south": "16"}
 
@@ -38,6 +40,27 @@ def test_alphas_are_not_taken_for_the_members_with_those_names(bucket, platform,
     cache = ManifestCache()
     cache._manifests[bucket.name, OUTPUT] = manifest
     assert [name for name in ALPHAS if cache.warnings(name)] == ["north", "south"]
+
+
+@pytest.mark.parametrize("key", ["ss_network_alpha", preparation.LABELS, preparation.CHAT_TEMPLATE])
+def test_a_sites_view_has_its_warning_but_not_the_other_sites_name_or_value(bucket, platform, key):
+    values = {"north": "31337", "south": "27182"}
+    for seed, (name, value) in enumerate(values.items()):
+        body = safetensors.numpy.save(tensors(seed), {"num_examples": "1", key: value})
+        bucket.put(f"{PREFIX}{name}.safetensors", body)
+    run(make_round(bucket, spec=spec(updates_minCount=2, updates_maxCount=2)), platform)
+    whole = Manifest(document(bucket))
+    assert "'27182'" in dict(whole.warnings)["ConfigMismatch"]
+
+    body = Views(whole, PREFIX).to_json("north")
+
+    cache = ManifestCache()
+    cache._manifests[bucket.name, OUTPUT] = Manifest.from_json(body)
+    [(code, message)] = cache.warnings("north")
+    assert code == "ConfigMismatch"
+    assert "this site" in message
+    assert "27182" not in message
+    assert b"south" not in body
 
 
 def test_round_without_such_a_warning_stores_nothing(bucket, platform):

@@ -61,5 +61,7 @@ def frozen_warnings(
                 f"{quoted(name)} trained its adapter over other frozen weights than "
                 f"{quoted(usual_name)}: {listed(tensors)}. {REMEDY}",
                 members=(usual_name, name),
+                own_message="this site and another trained their adapters over different frozen "
+                f"weights: {listed(tensors)}. {REMEDY}",
             )
             return

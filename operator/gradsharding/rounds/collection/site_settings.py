@@ -123,7 +123,13 @@ def mark_warnings(sites: Mapping[str, Settings], *, weighs_counts: bool) -> Iter
         ]
         found = message.format("; ".join(values[:_MAX_VALUES]))
         minority = [name for names in groups.values() if len(names) <= half for name in names]
-        yield ModelWarning(WarningCode.CONFIG_MISMATCH, f"the sites' {found}", members=minority)
+        own = message.format("this site's is not that of a majority")
+        yield ModelWarning(
+            WarningCode.CONFIG_MISMATCH,
+            f"the sites' {found}",
+            members=minority,
+            own_message=f"the sites' {own}",
+        )
 
 
 def settings_warnings(sites: Iterable[tuple[str, Settings]]) -> Iterator[ModelWarning]:
@@ -139,6 +145,8 @@ def settings_warnings(sites: Iterable[tuple[str, Settings]]) -> Iterator[ModelWa
                     f"{quoted(value)} in {quoted(site)}. The output can have only one value, so "
                     "it may not work as they were trained: train all with the same setting",
                     members=(first_site, site),
+                    own_message=f"{quoted(name)} differs between this site and another, but the "
+                    "output can have only one value: ask the coordinator which one to train with",
                 )
                 return
 

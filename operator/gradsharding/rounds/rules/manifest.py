@@ -217,7 +217,7 @@ class Commit:
         time: In Unix seconds.
         warnings: Those that arose at commit.
         secure: The ``secure`` field, if the round has one.
-        warned: The members that each warning concerns, by code.
+        warned: The message for each member that a warning concerns, by code.
     """
 
     attempts: Sequence[Attempt]
@@ -226,7 +226,7 @@ class Commit:
     time: float
     warnings: Sequence[ModelWarning] = ()
     secure: Mapping[str, Any] = field(default_factory=dict)
-    warned: Mapping[str, list[str]] = field(default_factory=dict)
+    warned: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
 
     def describe(self, key: str) -> dict[str, Any]:
         """Return the key and ETag of an output."""

@@ -161,7 +161,7 @@ class RoundStore:
         """Read all fields of a revision's outcome. Return None if it is missing or damaged."""
         return self._parsed(self.keys.outcome(revision), Manifest.from_outcome)
 
-    def warned(self, listing: Listing) -> dict[str, list[str]]:
+    def warned(self, listing: Listing) -> dict[str, dict[str, str]]:
         """Read whom the plan's warnings concern, by code."""
         if self.keys.warned not in listing.objects:
             return {}
