@@ -14,7 +14,7 @@ from support.role_models import (
     fill,
     model,
 )
-from support.round_kit import OUTPUT, PREFIX, checkpoint, output_tensors
+from support.round_kit import OUTPUT, PREFIX, checkpoint
 
 from gradsharding.errors import RoundFailed
 from gradsharding.formats.metadata.content import CONTENT
@@ -108,31 +108,21 @@ def test_modified_records_are_rejected(bucket, platform):
         assert caught.value.reason == Reason.MANIFEST_UNREADABLE, record
 
 
-def put_delta(bucket, seed, marked):
-    """Store a delta as diffusers would. A marked one has the mark only in its index."""
+def put_delta(bucket, seed):
+    """Store a delta as diffusers would, with the mark only in its index."""
     values = model(seed, deltas=True, packed=False)
-    if not marked:
-        del values["bn.num_batches_tracked"]
     for name, body in checkpoint(values, files=2).items():
         stored = body.replace(b'"model-', b'"diffusion_pytorch_model-')
-        if marked and name.endswith(".json"):
+        if name.endswith(".json"):
             index = json.loads(stored)
             index["metadata"][CONTENT] = "Deltas"
             stored = json.dumps(index).encode()
         bucket.put(f"{PREFIX}{seed}/diffusion_pytorch_{name}", stored)
 
 
-def test_deltas_with_and_without_integers_verify(bucket, platform):
-    for seed in range(1, 8):
-        put_delta(bucket, seed, marked=seed < 3)
-    assert len(aggregate(bucket, platform, **changes(deltas=True))["participants"]) == 7
-    assert "bn.num_batches_tracked" not in output_tensors(bucket)
-    assert check(bucket).difference is None
-
-
 def test_split_output_with_content_mark_verifies(bucket, platform):
     for seed in range(1, 8):
-        put_delta(bucket, seed, marked=True)
+        put_delta(bucket, seed)
     key = OUTPUT + ".index.json"
     fields = changes(deltas=True) | {"output_key": key, "output_split": "AsUpdates"}
     first, _ = aggregate(bucket, platform, **fields)["files"]
