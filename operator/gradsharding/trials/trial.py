@@ -55,11 +55,6 @@ from gradsharding.trials.trial_store import TrialStore, client_for, runtime_for,
 from gradsharding.watching.watcher import Snapshot, Watcher
 
 POLL_SECONDS = 0.5
-_TEST_LACKS_LOCAL_TENSORS = (
-    "--test scores every model with the untrained initial values of the tensors in --exclude "
-    "because only the sites have trained ones. To score each site's own model, use --evaluate "
-    "instead"
-)
 
 
 def run_trial(
@@ -136,9 +131,6 @@ def _finish(
         free = shutil.disk_usage(folder.path).free
         if shortage := space_warning(series, sizes, _ended_rounds(first), free):
             on_event(Warned(shortage))
-    # Workers check the sites' values instead, but a script keeps those in its own process.
-    if job.series.exclude and job.test is not None and not job.uses_workers:
-        on_event(Warned(_TEST_LACKS_LOCAL_TENSORS))
     if job.series.exclude and job.uses_workers:
         write_initial_values(job, folder, series, client_for(store))
     runner = Runner(folder, series, runtime)
