@@ -47,13 +47,12 @@ def check_new_series(series: SeriesSpec, updates: Bucket, output: Bucket) -> Non
             "better, or to Max"
         )
     check_parameters(series, series.template.get("aggregation") or {})
-    first = series.round(series.first_round, None)
-    header = (
-        ExpectedModel(output, series.initial_model).header if _moves_parameters(first) else None
-    )
+    header = ExpectedModel(output, series.initial_model).header
+    tensors = () if header is None else header.tensors
     owners = PrefixOwners(series, updates)
     try:
-        check_buffers(series, () if header is None else header.tensors)
+        check_buffers(series, tensors)
+        check_integers(series, tensors)
         if owners.is_shared(series.first_round):
             raise ResourceError(owners.warnings[0].message)
     except ResourceError as error:
@@ -110,7 +109,8 @@ def check_buffers(series: SeriesSpec, tensors: Sequence[TensorEntry]) -> None:
 def check_integers(series: SeriesSpec, tensors: Sequence[TensorEntry]) -> None:
     """Raise ResourceError if the rounds would compute nothing but rounded means."""
     method = series.round(series.first_round, None).aggregation.method
-    if method in _EXACT_FOR_INTEGERS or any(tensor.dtype in FLOATS for tensor in tensors):
+    has_floats = any(tensor.dtype in FLOATS for tensor in tensors)
+    if not tensors or has_floats or method in _EXACT_FOR_INTEGERS or not series.rounds:
         return
     raise ResourceError(
         f"the model has only integer tensors, such as {quoted(tensors[0].name)}, so {method} would "

@@ -97,6 +97,21 @@ def test_series_without_stepped_statistics_starts(bucket, run, shapes, template)
     assert status == 0, err
 
 
+def test_mean_of_only_integers_is_refused_and_works_in_f64(bucket, run):
+    def run_with(dtype):
+        for key, count in [("0", 0), ("1/updates/0", 5), ("1/updates/1", 5), ("1/updates/2", 4)]:
+            content = safetensors.numpy.save({"n": np.full(1, count, dtype)}, {"num_examples": "1"})
+            bucket.put(f"digits/{key}.safetensors", content)
+        return run(template={"aggregation": {}, "output": OUTPUT})
+
+    status, err = run_with("i8")
+    assert (status, bucket.stat(POINTER)) == (2, None)
+    assert "F64" in err
+    assert run_with("f8")[0] == 0
+    model = safetensors.numpy.load(bucket.get("digits/1/model.safetensors"))
+    assert 3 * model["n"] == pytest.approx([14])
+
+
 @pytest.mark.parametrize(
     ("method", "name", "value"),
     [
