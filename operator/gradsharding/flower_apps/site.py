@@ -4,7 +4,6 @@ import json
 import os
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -45,18 +44,13 @@ _STATE_DISCARDED = (
 
 
 class FlowerSite:
-    """A ``Trainer`` and ``Scorer``. ``around_call`` lets a trial seed the app's generators."""
+    """A ``Trainer`` and ``Scorer``. ``before_call`` seeds the app's generators."""
 
-    def __init__(
-        self,
-        app: FlowerApp,
-        site: str,
-        around_call: Callable[[], AbstractContextManager[None]] = nullcontext,
-    ) -> None:
+    def __init__(self, app: FlowerApp, site: str, before_call: Callable[[], None]) -> None:
         self._name = app.client
         self._site = site
         self._node = Node(app, site)
-        self._around_call = around_call
+        self._before_call = before_call
         self._warnings: set[str] = set()
 
     def __str__(self) -> str:
@@ -123,8 +117,8 @@ class FlowerSite:
         state = _call_state(task, kind, instructions.run_id)
         context = self._node.context(self._restore(task, state))
         node_config = context.node_config  # The app may replace it.
-        with self._around_call():
-            reply = self._node.call(kind, number, content, context, instructions.is_legacy)
+        self._before_call()
+        reply = self._node.call(kind, number, content, context, instructions.is_legacy)
         if node_config.warning is not None:
             self._warn_once(task, node_config.warning)
         state.save(internals.serialize_state(context.state))

@@ -12,6 +12,21 @@ APP = HERE / "personal"
 SIMULATE = ("-m", "gradsharding", "simulate", "--sites", "3", "--max-trainers", "2", "--flower")
 pytestmark = pytest.mark.framework
 
+RECORDS_DRAWS = """
+import os, random, numpy
+
+random.seed(42)
+numpy.random.seed(2**31 + os.getpid())
+call = ClientApp.__call__
+
+def recording(*arguments):
+    with open("draws", "a") as file:
+        file.write(f"{random.random()} {numpy.random.random()}\\n")
+    return call(*arguments)
+
+ClientApp.__call__ = recording
+"""
+
 
 @pytest.fixture(scope="module")
 def flowers_result(python, tmp_path_factory):
@@ -55,6 +70,19 @@ def test_split_that_follows_a_seed_from_the_import_is_flowers(simulate, flowers_
     output = simulate(APP, "--exclude", "head", "--run-config", "global-split=true")
     assert result_in(tmp_path) == flowers_result
     assert "warning" not in output
+
+
+def test_join_starts_every_call_from_the_seed_of_the_import(python, tmp_path):
+    app = shutil.copytree(HERE / "messages", tmp_path / "app")
+    with (app / "messages_app.py").open("a") as code:
+        code.write(RECORDS_DRAWS)
+    options = ("--sites", "3", "--rounds", "2", "--secure")  # Secure sites run join.
+    python.run(tmp_path, "-m", "gradsharding", "simulate", "--flower", app, *options)
+    draws = (tmp_path / "draws").read_text().splitlines()
+    seeded, secret = zip(*map(str.split, draws), strict=True)
+    assert len(draws) >= 6
+    assert len(set(seeded)) == 1
+    assert len(set(secret)) == len(draws)
 
 
 def test_trial_says_that_privacy_noise_follows_from_its_seed(simulate, tmp_path):

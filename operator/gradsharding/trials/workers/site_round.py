@@ -9,13 +9,14 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache, partial, wraps
+from functools import cache, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gradsharding.client.series.federation import Federation
 from gradsharding.documents.invitation import Invitation
 from gradsharding.errors import GradsShardingError, MemberRemoved, ModelWarning
+from gradsharding.flower_apps.own_seeds import OwnSeeds
 from gradsharding.flower_apps.project import FlowerApp
 from gradsharding.formats.header import listed
 from gradsharding.joining.calls import score_model, train_round
@@ -48,9 +49,8 @@ from gradsharding.model_files.reading import stored_tensors
 from gradsharding.model_files.values import is_unchanged
 from gradsharding.trials.logs import read_tail
 from gradsharding.trials.workers.generators import CopiedGenerators
-from gradsharding.trials.workers.own_seeds import OwnSeeds
 from gradsharding.trials.workers.pool import TaskFailed
-from gradsharding.trials.workers.seeding import seed_generators
+from gradsharding.trials.workers.seeding import seed_generators, torch_seed
 
 if TYPE_CHECKING:
     from gradsharding.flower_apps.site import FlowerSite
@@ -253,9 +253,16 @@ def _flower_site(app: FlowerApp, work: Work, task: Task) -> "FlowerSite":
     from gradsharding.flower_apps.site import FlowerSite  # imports Flower
 
     site = task.site
-    seeded = partial(_own_seeds.calling, work.seed, site.name, task.round)
-    with _own_seeds.importing(work.seed):
-        return FlowerSite(app.at_partition(site.index or 0, work.count), site.name, seeded)
+
+    def seed_call() -> None:
+        seed_generators(work.seed, site.name, task.round)
+        _own_seeds.restore()
+
+    def is_own(seed: object) -> bool:
+        return not isinstance(seed, int) or seed != torch_seed(work.seed)
+
+    with _own_seeds.importing(is_own):
+        return FlowerSite(app.at_partition(site.index or 0, work.count), site.name, seed_call)
 
 
 def _seeded(function: Callable[..., Any], seed: int, task: Task) -> Callable[..., Any]:

@@ -45,9 +45,12 @@ def choose_scorer(command: str | None, function: str | None, client: str) -> Sco
 
 def flower_site(app: "FlowerApp", client: str) -> "FlowerSite":
     """Import Flower and the app of ``--flower``. Raises SetupError."""
+    from gradsharding.flower_apps.own_seeds import OwnSeeds, is_guessable
     from gradsharding.flower_apps.site import FlowerSite
 
-    return FlowerSite(app, client)
+    seeds = OwnSeeds()
+    with seeds.importing(is_guessable):
+        return FlowerSite(app, client, seeds.restore)
 
 
 @contextmanager
