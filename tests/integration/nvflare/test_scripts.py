@@ -126,6 +126,15 @@ def test_heads_that_would_move_less_than_in_nvflare_are_refused():
     assert "'head1'" in errors or "'head2'" in errors
 
 
+def test_zeros_for_the_other_heads_count_as_no_change():
+    zeros = '{"head1": np.zeros(2), "head2": np.zeros(2), "body"'
+    Path("train.py").write_text(OWN_HEAD.replace('{"body"', zeros))
+    np.savez("initial.npz", body=np.zeros(2), head1=np.zeros(2), head2=np.zeros(2))
+    shell("gradsharding simulate initial.npz --sites 2 --rounds 1 --script 'python train.py'")
+    model = load("trial/model.safetensors")
+    assert [model["head1"][0], model["head2"][0]] == pytest.approx([0.1, 0.9])
+
+
 def test_frozen_tensor_that_every_site_omits_is_quiet():
     Path("train.py").write_text(OWN_HEAD.replace(', f"head{site}": np.ones(2)', ""))
     np.savez("initial.npz", body=np.zeros(2), frozen=np.array([0.1, 0.7], np.float32))

@@ -177,6 +177,16 @@ def test_update_that_lacks_most_of_the_model_is_not_uploaded(bucket, saved):
     assert str(raised.value).rpartition("reject the update: ")[2] in verdict(bucket, spec)
 
 
+def test_rejection_names_the_copy_of_a_tied_tensor(bucket, saved):
+    bucket.put(MODEL, safetensors.numpy.save({"wte.weight": W}))
+    start(bucket, "FedAdam")
+    federation = Federation(urls=urls(bucket))
+    with pytest.raises(UpdateError, match=r"'lm_head\.weight'.* tied "):
+        federation.upload(saved({"wte.weight": W, "lm_head.weight": W}))
+    assert bucket.stat(KEY) is None
+    assert federation.upload(saved({"wte.weight": W})).warnings == ()
+
+
 def test_difference_that_the_round_accepts_warns(bucket):
     spec = start(bucket, "FedAvg")
     with pytest.warns(ModelWarning, match="missing.*'b'"):
