@@ -67,7 +67,7 @@ def _load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
             values.flags.writeable = False
             arrays[tensor.name] = values.view(numpy_dtype(tensor.dtype)).reshape(tensor.shape)
     if ORDER in model.metadata:
-        return {name: arrays[name] for name in in_marked_order(arrays, model.metadata)}
+        return {name: arrays[name] for name in in_marked_order(arrays, model.metadata[ORDER])}
     if all(POSITION.fullmatch(name) for name in arrays):
         # Files are ordered by dtype and by name as text, which puts 10 before 2.
         return {name: arrays[name] for name in sorted(arrays, key=_indexes)}

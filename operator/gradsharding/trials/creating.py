@@ -40,7 +40,6 @@ def create_series(job: Job, folder: TrialFolder, store: TrialStore, on_event: On
         progress=progress,
         store=client_for(store),
         buffers_mark=job.buffers_mark,
-        order=job.tensor_names or (),
     )
     for warning in created.warnings:
         on_event(Warned(warning.message))

@@ -79,7 +79,7 @@ def resume_series(
     if job.flower is not None:
         adopt_stored(job, read_series(folder.series), store, on_event)
     try:
-        check_initial_model(job.model, store, job.series.initial_folder, job.tensor_names or ())
+        check_initial_model(job.model, store, job.series.initial_folder)
     except StoreRefused as error:
         if error.code != "KeyExists":
             raise

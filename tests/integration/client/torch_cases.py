@@ -6,6 +6,7 @@ import os
 import resource
 import sys
 import warnings
+from unittest.mock import ANY
 
 import numpy as np
 import safetensors.torch
@@ -62,7 +63,7 @@ def case_every_dtype_and_memory_layout(folder):
             assert got[name].dtype == tensor.dtype, name
             assert torch.equal(got[name], tensor), name
     with safetensors.safe_open(file, "pt") as opened:
-        assert opened.metadata() == {"format": "pt", "num_examples": "7"}
+        assert opened.metadata() == {"format": "pt", "num_examples": "7", "gradsharding.order": ANY}
 
 
 def case_tied_weights_are_saved_once_and_restored(folder):
@@ -232,7 +233,8 @@ def case_fsdp_model_is_rejected(folder):
 def case_content_is_marked_when_certain(folder):
     model, path = torch.nn.Linear(3, 2), folder / "u.safetensors"
     base = save_update(model, folder / "base.safetensors", num_examples=None)
-    assert metadata(base) == {"format": "pt", "gradsharding.content": "Weights"}
+    marks = {"format": "pt", "gradsharding.content": "Weights", "gradsharding.order": ANY}
+    assert metadata(base) == marks
     state = model.state_dict()
     for source, options, mark in (
         (state, {}, None),

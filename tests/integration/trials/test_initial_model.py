@@ -40,6 +40,12 @@ def test_archive_keeps_its_order_in_the_final_model(tmp_path, options):
     assert first_values(model) == [("weight", 0), ("scale", 2), ("bias", 4)]
 
 
+def test_sorted_names_of_several_dtypes_need_the_mark_too(tmp_path):
+    initial = {"bias": np.zeros(2, "f4"), "weight": np.zeros(2, "f8")}
+    trial = run(initial, tmp_path)
+    assert first_values(trial.model) == [("bias", 0), ("weight", 2)]
+
+
 def test_sorted_model_is_stored_without_an_order(tmp_path):
     save_file(INITIAL, tmp_path / "initial.safetensors")
     trial = run(tmp_path / "initial.safetensors", tmp_path / "trial", rounds=1)
@@ -53,10 +59,23 @@ def test_arrays_keep_their_order_when_the_trial_resumes(tmp_path):
 
 
 def test_trial_that_stored_no_order_still_passes_it(tmp_path):
-    save_update(INITIAL, tmp_path / "sorted.safetensors", num_examples=None)
+    save_update(dict(sorted(INITIAL.items())), tmp_path / "sorted.safetensors", num_examples=None)
     run(tmp_path / "sorted.safetensors", tmp_path / "trial", rounds=1)  # as earlier releases did
     trial = run(INITIAL, tmp_path / "trial")
     assert first_values(trial.model) == [("bias", 0 + 2), ("scale", 1 + 1), ("weight", 2 + 0)]
+
+
+def test_saved_file_has_the_order_of_its_arrays_only_in_a_new_trial(tmp_path):
+    file = tmp_path / "initial.safetensors"
+    save_update(dict(sorted(INITIAL.items())), file, num_examples=None)  # as earlier releases did
+    run(file, tmp_path / "older", rounds=1)
+    save_update(INITIAL, file, num_examples=None)
+
+    older = run(file, tmp_path / "older")
+    new = run(file, tmp_path / "new")
+
+    assert first_values(older.model) == [("bias", 0), ("scale", 2), ("weight", 4)]
+    assert first_values(new.model) == [("weight", 0), ("scale", 2), ("bias", 4)]
 
 
 def count(weights, site):
@@ -70,6 +89,13 @@ def test_mean_of_only_integers_is_refused_and_works_in_f64(tmp_path):
         simulate({"counts": np.zeros(3, np.int64)}, **job)
     trial = simulate({"counts": np.zeros(3)}, **job)
     assert 3 * load(trial.model)["counts"] == pytest.approx([14, 1, 2])
+
+
+def test_integers_can_be_scored_without_rounds(tmp_path):
+    initial = {"counts": np.ones(3, np.int64)}
+    job = {"sites": 1, "rounds": 0, "workers": 0, "directory": tmp_path}
+    trial = simulate(initial, test=lambda weights: {"sum": weights["counts"].sum()}, **job)
+    assert [row["test_sum"] for row in trial.history] == [3]
 
 
 def test_trial_that_stored_no_ties_resumes_with_a_model_that_has_them(tmp_path):

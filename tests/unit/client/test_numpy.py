@@ -5,6 +5,7 @@ from collections import OrderedDict, deque
 from dataclasses import dataclass
 from types import MappingProxyType, SimpleNamespace
 from typing import NamedTuple
+from unittest.mock import ANY
 
 import ml_dtypes
 import numpy as np
@@ -146,7 +147,8 @@ def test_delta_keeps_masks_and_quantized_arrays(tmp_path, dtype):
 
 def test_content_mark_decides_how_a_file_loads(tmp_path):
     tree, path = {"w": np.ones(1), "steps": 3}, tmp_path / "u.safetensors"
-    assert locate(save_update(tree, path, num_examples=None)).metadata == {"format": "pt"}
+    marks = locate(save_update(tree, path, num_examples=None)).metadata
+    assert marks == {"format": "pt", "gradsharding.order": ANY}
     assert load_aggregate(tree, path, as_delta=True) == {"w": 2, "steps": 6}
     save_update(tree, path, num_examples=1, content="Deltas")
     assert load_aggregate(tree, path, as_delta=True) == {"w": 2, "steps": 3}

@@ -12,6 +12,7 @@ from support.stepped_series import SteppedSeries, initial_tensors, model_key, up
 
 from gradsharding.client import load
 from gradsharding.errors import StoreUnreachable
+from gradsharding.formats.metadata.loaders import ORDER
 from gradsharding.formats.metadata.order import order_mark
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.joining.calls import score_model, train_round
@@ -111,7 +112,8 @@ def test_weights_have_the_initial_order_in_every_round(tmp_path, compression):
     with MemoryStore() as store:
         series = SteppedSeries(store.bucket("federation"), tmp_path, compression=compression)
         initial = {name: np.zeros(1, np.float32) for name in names}
-        series.bucket.put(model_key(0), safetensors.numpy.save(initial, order_mark(names)))
+        mark = order_mark(dict.fromkeys(names, "F32"), ORDER)
+        series.bucket.put(model_key(0), safetensors.numpy.save(initial, mark))
         series.publish()
         for _ in range(2):
             train_once(series, train)

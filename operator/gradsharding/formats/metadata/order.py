@@ -10,23 +10,28 @@ import hashlib
 from base64 import b64encode
 from typing import TYPE_CHECKING
 
-from gradsharding.formats.metadata.loaders import ORDER
-
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Mapping
+
+SAVED_ORDER = "gradsharding.order"
+"""The key under which ``save_update`` keeps the mark for ``init``. Rounds ignore it."""
 
 _MAX_TENSORS = 6000
 _DIGEST_LENGTH = 8
 
 
-def order_mark(names: Sequence[str]) -> dict[str, str]:
-    """Return the metadata that records this order, unless there are too many names."""
-    return {ORDER: "".join(map(_digest, names))} if len(names) <= _MAX_TENSORS else {}
+def order_mark(dtypes: Mapping[str, str], key: str) -> dict[str, str]:
+    """Return the metadata that records the order of these tensors, if that is needed and fits."""
+    names = list(dtypes)
+    # Some writers sort by name, and others by dtype first.
+    is_order_of_any_file = names == sorted(names) and len(set(dtypes.values())) <= 1
+    if is_order_of_any_file or len(names) > _MAX_TENSORS:
+        return {}
+    return {key: "".join(map(_digest, names))}
 
 
-def in_marked_order(names: Iterable[str], metadata: Mapping[str, str]) -> list[str]:
+def in_marked_order(names: Iterable[str], mark: str) -> list[str]:
     """Put the names that the mark has first, in its order."""
-    mark = metadata.get(ORDER, "")
     starts = range(0, len(mark), _DIGEST_LENGTH)
     positions = {mark[start : start + _DIGEST_LENGTH]: start for start in starts}
     return sorted(names, key=lambda name: positions.get(_digest(name), len(mark)))

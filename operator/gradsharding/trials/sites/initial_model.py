@@ -7,6 +7,7 @@ from gradsharding.client import download
 from gradsharding.client.connection.store import Store
 from gradsharding.client.sources.conversion import names_before_conversion, needs_conversion
 from gradsharding.client.sources.model_folder import find_model
+from gradsharding.formats.metadata.order import SAVED_ORDER
 from gradsharding.formats.selection import TensorPatterns
 from gradsharding.model_files.locating import locate
 from gradsharding.model_files.mapped import load
@@ -23,6 +24,8 @@ def tensor_order(job: Job) -> tuple[str, ...]:
     file = find_model(job.model).weights if job.model.is_dir() else job.model
     if needs_conversion(file):
         return tuple(names_before_conversion(file))
+    if SAVED_ORDER in locate(file).metadata:
+        return ()  # The series records it, unless an earlier release has started it in another.
     return tuple(load(file))
 
 

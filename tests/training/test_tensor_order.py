@@ -1,0 +1,56 @@
+"""A function that takes the weights by position gets the same ones in a trial and under ``join``."""
+
+import uuid
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load, load_file
+from training.live_series import PATIENCE, in_thread
+
+from gradsharding import sdk
+from gradsharding.cli import main
+from gradsharding.joining.loading import load_function
+from gradsharding.torch import save_update
+from gradsharding.trials import simulate
+
+pytestmark = pytest.mark.server
+
+BY_POSITION = """
+def train(weights, site):
+    return {name: array + index for index, (name, array) in enumerate(weights.items())}, 1
+"""
+
+
+@pytest.fixture
+def bucket(seaweedfs, monkeypatch, tmp_path):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", seaweedfs.access_key)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", seaweedfs.secret_key)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", seaweedfs.endpoint)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    bucket = seaweedfs.create_bucket(f"order-{uuid.uuid4().hex[:12]}")
+    yield bucket
+    seaweedfs.remove_bucket(bucket.name)
+
+
+@pytest.mark.parametrize("file", ["initial.safetensors", "initial.pt", "both.pt::ema"])
+def test_join_gives_the_result_of_the_trial(bucket, file):
+    module = torch.nn.BatchNorm1d(2)
+    state = module.state_dict()
+    save_update(module, "initial.safetensors", num_examples=1)
+    torch.save(state, "initial.pt")
+    torch.save({"model": dict(sorted(state.items())), "ema": state}, "both.pt")
+    Path("by_position.py").write_text(BY_POSITION)
+    train = load_function("by_position.py:train")
+    trial = simulate(module, train=train, sites=1, rounds=2, workers=0)
+
+    assert not main(["init", file, f"s3://{bucket.name}/a/", "--members", "north", "--rounds", "2"])
+    sdk.invite("series.yaml", "north", output="north.json")
+    runner = in_thread(sdk.run_series, "series.yaml")
+    assert not main(["join", "--urls", "north.json", "--function", "by_position.py:train"])
+    runner.result(PATIENCE)
+
+    expected = {name: tensor + 2 * index for index, (name, tensor) in enumerate(state.items())}
+    torch.testing.assert_close(load_file(trial.model), expected)
+    torch.testing.assert_close(load(bucket.get("a/2/model.safetensors")), expected)
