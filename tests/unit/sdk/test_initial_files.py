@@ -9,9 +9,13 @@ LOADED = [
     "config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "vocab.txt",
     "merges.txt", "target_vocab.json", "entity_vocab.json", "audio_tokenizer_config.json",
     "vocab-src.json", "spiece.model", "chat_template.jinja", "1_Pooling/config.json",
-    "sentence_xlm-roberta_config.json", "scheduler/scheduler_config.json",
+    "sentence_xlm-roberta_config.json", "qformer_tokenizer/vocab.txt",
+    "additional_chat_templates/tools.jinja", "source.spm",
 ]  # fmt: skip
-PRIVATE = ["s3_config.json", "data/train_tokens.json", "patient_vocab.txt", "letter_template.txt"]
+PRIVATE = [
+    "s3_config.json", "data/train_tokens.json", "patient_vocab.txt", "letter_template.txt",
+    "notes_word2vec.model", "diagnosis.codes", "letter.jinja", "secrets/config.json",
+]  # fmt: skip
 
 
 def test_credentials_and_data_stay_at_the_coordinator(tmp_path):
@@ -25,3 +29,13 @@ def test_credentials_and_data_stay_at_the_coordinator(tmp_path):
     assert sorted(model.config) == sorted(LOADED)
     (warning,) = model.warnings
     assert all(repr(name) in warning.message for name in PRIVATE)
+
+
+def test_pipeline_keeps_the_configs_of_its_components(tmp_path):
+    names = ["model_index.json", "scheduler/scheduler_config.json"]
+    (tmp_path / "model.safetensors").write_bytes(weights(1))
+    (tmp_path / "scheduler").mkdir()
+    for name in names:
+        (tmp_path / name).write_text("{}")
+
+    assert sorted(find_initial_model(tmp_path, CONFIGS, 1 << 20).config) == names
