@@ -1,4 +1,4 @@
-"""A model that is large enough for multipart updates. Only its first bytes can be read."""
+"""A model that is large enough for multipart updates. Only its first bytes are kept; the rest are zeros."""
 
 import json
 

@@ -211,7 +211,8 @@ class MemoryBucket:
             return b""
         with self._operation("read", key) as content:
             stored = content.stored(key, version_id)
-        return self._pinned(key, stored, etag, start + length).body[start : start + length]
+        body = self._pinned(key, stored, etag, start + length).body
+        return body[start : start + length].ljust(length, b"\0")  # see large_model.py
 
     def _pinned(self, key: str, stored: Stored | None, etag: str, end: int) -> Stored:
         """Return the object, checking that it has this ETag and at least ``end`` bytes."""
@@ -219,7 +220,7 @@ class MemoryBucket:
             raise ObjectGone(f"The object {key!r} in bucket {self.name!r} is gone.", 404)
         if stored.etag != etag:
             raise ObjectGone(f"The object {key!r} in bucket {self.name!r} is another one now.", 412)
-        if end > len(stored.body):
+        if end > stored.size:
             raise StoreRefused(
                 f"The object {key!r} ends before the bytes that were asked for (InvalidRange).",
                 "InvalidRange",

@@ -264,7 +264,7 @@ def test_windows_retries_replacing_open_file_then_keeps_download(machine, bucket
         f"""
         import time
         from gradsharding.cli import main
-        line = ["download", "s3://{BUCKET}/{prefix}model", "--json"]
+        line = ["download", "s3://{BUCKET}/{prefix}model", "model", "--json"]
         reader = open("model", "rb")
         time.sleep = lambda seconds: None
         assert main(line) == 3

@@ -15,7 +15,7 @@ from gradsharding.sdk.session.runtime import Runtime
     ("noisy", "row"),
     [
         ((), None),
-        ((1, 2), "added in rounds 1-2, but not in round 3"),
+        ((2, 3), "added in rounds 2-3, but not in round 1"),
         ((1, 2, 3), "added in rounds 1-3"),
     ],
 )

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from gradsharding.abbreviation import format_bytes
 from gradsharding.cli.ui import terminal
 
 
@@ -71,4 +72,4 @@ def test_tracebacks_hide_signatures(capsys):
     [(0, "0 B"), (999, "999 B"), (1000, "1.0 kB"), (36_870_024, "36.9 MB"), (5e13, "50.0 TB")],
 )
 def test_in_bytes(count, text):
-    assert terminal.format_bytes(count) == text
+    assert format_bytes(count) == text

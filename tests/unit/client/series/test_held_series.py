@@ -16,7 +16,7 @@ def key_to_download(series):
     file = series.folder / "urls.json"
     file.write_text(json.dumps(series.urls().to_document()))
     with ExitStack() as opened:
-        _, key, _ = resolve_model(file, 0, StoreOptions(), opened)
+        _, key, *_ = resolve_model(file, 0, StoreOptions(), opened)
     return key
 
 

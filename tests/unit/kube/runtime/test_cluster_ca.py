@@ -32,8 +32,11 @@ def _strict_as_in_python_3_13(monkeypatch):
 
 async def ask_as_kopf():
     connection = log_in(logger=logging.getLogger(__name__), settings=kopf.OperatorSettings())
-    async with aiohttp.ClientSession() as session:
-        await session.get(connection.server, ssl=connection.as_ssl_context())
+    async with (
+        aiohttp.ClientSession() as session,
+        session.get(connection.server, ssl=connection.as_ssl_context()) as response,
+    ):
+        await response.read()
 
 
 async def ask_as_client():

@@ -44,7 +44,7 @@ class ScriptedReconciler(SeriesReconciler):
             raise result
         return result
 
-    async def _fill_secrets(self, spec):
+    async def _fill_secrets(self, spec, body):
         pass
 
     async def _write_status(self, body, position):
