@@ -275,7 +275,7 @@ def tuned(name, seed, factor=1):
 
 def test_diverged_input_is_refused_unless_the_method_is_robust():
     names = [tuned("a", 1), tuned("b", 2), tuned("odd", 3, 1e6)]
-    with pytest.raises(UpdateError, match=r"^odd: .*100 times.*--exclude"):
+    with pytest.raises(UpdateError, match=r"^odd: .*far larger than the other.*--exclude"):
         sdk.average(names, "out")
     sdk.average(names, "out", method="FedMedian")
     assert np.allclose(output()[EMBEDDING], normal(0), atol=0.1)
