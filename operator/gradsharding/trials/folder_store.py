@@ -12,7 +12,7 @@ from gradsharding.model_files.filesystem import remove_path
 from gradsharding.sdk.session.series_file import SeriesFile
 from gradsharding.trials.folder import TrialFolder
 from gradsharding.trials.job import BUCKET
-from gradsharding_reducer.folder_store.storage import Storage, make_folder
+from gradsharding_reducer.folder_store.storage import Damaged, Storage, make_folder
 from gradsharding_reducer.network import store_folders
 
 
@@ -40,7 +40,7 @@ class FolderStore:
 
 @contextmanager
 def open_folder_store(
-    folder: TrialFolder, endpoint: str | None, *, is_new: bool
+    folder: TrialFolder, endpoint: str | None, *, is_new: bool, only_reads: bool = False
 ) -> Iterator[FolderStore]:
     """Serve this endpoint, or a new one, from the folder during the block. Raises StoreRefused."""
     endpoint = endpoint or _new_endpoint()
@@ -52,12 +52,18 @@ def open_folder_store(
         )
     try:
         storage = Storage(root)
+        bucket = storage.objects / BUCKET
         with _explaining(folder):
             if is_new:
                 remove_path(root)
             storage.begin_run()
             if is_new:
-                make_folder(storage.objects / BUCKET)
+                make_folder(bucket)
+            if not bucket.is_dir():
+                raise Damaged(bucket)
+            # In a copy that is still incomplete, data may only seem to be left over.
+            if not only_reads:
+                storage.remove_leftovers()
         yield FolderStore(folder, endpoint, storage)
     finally:
         del store_folders.opened[endpoint]

@@ -51,7 +51,7 @@ def start_store(
 
         opening = start_server(folder, endpoint)
     else:
-        opening = open_folder_store(folder, endpoint, is_new=record is None)
+        opening = open_folder_store(folder, endpoint, is_new=record is None, only_reads=only_reads)
     with opening as store:
         try:
             yield store

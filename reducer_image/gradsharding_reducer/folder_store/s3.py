@@ -131,7 +131,7 @@ class _Request:
         return FileReply(Reply(status, headers), self._storage, path, record, wanted)
 
     def _stored_body(self) -> Record:
-        """The ETag follows the content, so that a series notices a site that repeats its update."""
+        """The ETag follows the content, as in S3."""
         kept = {
             name: text for name, text in self._headers.items() if name.startswith(_KEPT_HEADERS)
         }

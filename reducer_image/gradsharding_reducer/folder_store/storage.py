@@ -33,6 +33,7 @@ UPLOAD_RECORD = "upload"
 _STATE_BYTES = 1024
 """The state is overwritten in place, which also works on a full disk."""
 
+_LOST_WRITE = (errno.EIO, errno.ENOSPC, errno.EDQUOT)
 _MAX_REPORTED_LENGTH = 200
 _NAME_LENGTH = 24
 _CHECKED_BYTES = 256 << 10
@@ -91,7 +92,7 @@ class Storage:
         self._run: str | None = None
 
     def begin_run(self) -> None:
-        """Create the store if it is new, and delete what killed writers have left."""
+        """Create the store if it is new, and shut out the writers of earlier runs."""
         self._root.mkdir(mode=0o700, exist_ok=True)
         sync(self._root.parent)
         for folder in (self.objects, self.uploads, self.data):
@@ -99,21 +100,18 @@ class Storage:
         self._state.touch()
         with self._lock():
             self._write_state(new_name(), None)
-            for upload in self.uploads.iterdir():
+
+    def remove_leftovers(self) -> None:
+        """Delete what killed writers have left. Call this before the run's first write."""
+        with self._lock():
+            for upload in _entries(self.uploads):
                 if not (upload / UPLOAD_RECORD).exists():
                     remove_upload(upload)
-            records = [*self._all_records(self.objects), *self._all_records(self.uploads)]
+            records = [*_all_records(self.objects), *_all_records(self.uploads)]
             used = {file.name for record in records for file in record.files}
-            for path in self.data.iterdir():
+            for path in _entries(self.data):
                 if path.name not in used:
                     path.unlink(missing_ok=True)
-
-    def _all_records(self, top: Path) -> Iterator[Record]:
-        for folder, _, names in os.walk(top):
-            for name in names:
-                # A file manager may add hidden files, such as .DS_Store.
-                if not name.startswith(".") and (record := read_record(Path(folder, name))):
-                    yield record
 
     @property
     def run(self) -> str:
@@ -216,7 +214,25 @@ def read_record(path: Path) -> Record | None:
         raise Damaged(path)
     head, _, body = content.partition(b"\n")
     etag, size, time, headers, files = json.loads(head)
-    return Record(etag, size, time, headers, [DataFile(*file) for file in files], body)
+    record = Record(etag, size, time, headers, [DataFile(*file) for file in files], body)
+    # A trial may come from someone else, and must not read or delete files outside its folder.
+    if not all(file.name.isalnum() for file in record.files):
+        raise Damaged(path)
+    return record
+
+
+def _all_records(folder: Path) -> Iterator[Record]:
+    """Raise OSError for a folder that cannot be read, or its data would be taken for leftovers."""
+    for path in _entries(folder):
+        if path.is_dir():
+            yield from _all_records(path)
+        elif record := read_record(path):
+            yield record
+
+
+def _entries(folder: Path) -> list[Path]:
+    # A file manager may add hidden files, such as .DS_Store.
+    return [path for path in folder.iterdir() if not path.name.startswith(".")]
 
 
 def publish(source: Path, path: Path) -> None:
@@ -244,9 +260,13 @@ def make_folder(path: Path) -> None:
 def sync(folder: Path) -> None:
     """Make the names in a folder durable, if its file system can."""
     descriptor = os.open(folder, os.O_RDONLY)
-    with suppress(OSError):
+    try:
         os.fsync(descriptor)
-    os.close(descriptor)
+    except OSError as error:
+        if error.errno in _LOST_WRITE:
+            raise
+    finally:
+        os.close(descriptor)
 
 
 def new_name() -> str:

@@ -5,6 +5,10 @@ import json
 import os
 import random
 import shutil
+import stat
+import subprocess
+import sys
+from pathlib import Path
 from datetime import timedelta
 
 import pytest
@@ -14,8 +18,10 @@ from gradsharding.errors import ObjectGone, StoreRefused
 from gradsharding.store import Completion
 from gradsharding.store.wire.connections import Connections
 from gradsharding.trials.folder import TrialFolder, TrialRecord
+from gradsharding.trials.trial_store import start_store
 from gradsharding_reducer.folder_store.replies import Replaced
 from gradsharding_reducer.folder_store.s3 import respond
+from gradsharding_reducer.folder_store.storage import DataFile, Record, Storage, publish
 from gradsharding_reducer.network import store_folders
 from gradsharding_reducer.network.allowed_origins import ORIGINS_VARIABLE, AllowedOrigins
 
@@ -173,6 +179,81 @@ def test_damaged_record_is_noticed_before_its_data_is_taken_for_garbage(tmp_path
     assert len(data_files(tmp_path)) == 1
 
 
+def test_incomplete_copy_loses_no_data_to_a_reader_or_without_its_bucket(tmp_path):
+    with opened_folder(tmp_path) as store:
+        bucket_of(store).put("key", LARGE)
+    bucket = tmp_path / "store/objects/simulation"
+
+    (bucket / "key@").unlink()
+    record = TrialRecord(store.endpoint, ["a"], 1, {})
+    with start_store(TrialFolder(tmp_path), record, only_reads=True):
+        pass
+    bucket.rmdir()
+    with pytest.raises(StoreRefused, match=r"damaged.*'simulation'"), opened_folder(tmp_path):
+        pass
+    assert len(data_files(tmp_path)) == 1
+
+
+def test_data_of_an_unreadable_folder_is_not_taken_for_garbage(tmp_path, monkeypatch):
+    with opened_folder(tmp_path) as store:
+        bucket_of(store).put("closed/key", LARGE)
+
+    def refusing(list_folder):
+        def refuse(path):
+            if Path(path).name == "closed":
+                raise OSError(errno.EACCES, "Permission denied")
+            return list_folder(path)
+
+        return refuse
+
+    with monkeypatch.context() as patches:
+        patches.setattr(os, "listdir", refusing(os.listdir))
+        patches.setattr(os, "scandir", refusing(os.scandir))
+        with pytest.raises(StoreRefused, match="Permission denied"), opened_folder(tmp_path):
+            pass
+    assert len(data_files(tmp_path)) == 1
+
+
+def test_hidden_files_of_a_file_manager_do_no_harm(tmp_path):
+    with opened_folder(tmp_path) as store:
+        bucket_of(store).put("a/key", LARGE)
+    for folder in list(tmp_path.glob("store/**/")):
+        (folder / ".DS_Store").write_text("icons")
+
+    with opened_folder(tmp_path) as store:
+        assert [info.key for info in bucket_of(store).list("")] == ["a/key"]
+        assert bucket_of(store).get("a/key") == LARGE
+
+
+def test_record_cannot_name_a_file_outside_the_store(tmp_path):
+    outside = tmp_path / "notes"
+    outside.write_text("mine")
+    with opened_folder(tmp_path) as store:
+        storage = Storage(tmp_path / "store")
+        file = DataFile("../../notes", 4, "", storage.run)
+        with storage.drafted(Record("etag", 4, 0, {}, [file])) as draft:
+            publish(draft, storage.objects / "simulation/key@")
+
+        with pytest.raises(StoreRefused):
+            bucket_of(store).get("key")
+        with pytest.raises(StoreRefused):
+            bucket_of(store).delete(["key"])
+    assert outside.read_text() == "mine"
+
+
+def test_write_fails_if_its_name_cannot_be_synced(tmp_path, monkeypatch):
+    def fsync(descriptor):
+        if stat.S_ISDIR(os.fstat(descriptor).st_mode):
+            raise OSError(errno.EIO, "Input/output error")
+
+    with opened_folder(tmp_path) as store:
+        monkeypatch.setattr(os, "fsync", fsync)
+        with pytest.raises(StoreRefused):
+            bucket_of(store).put("key", b"small")
+        with pytest.raises(StoreRefused, match="Input/output error"):
+            store.check()
+
+
 def test_object_that_is_deleted_during_a_read_is_not_damage(tmp_path):
     with opened_folder(tmp_path) as store:
         bucket = bucket_of(store)
@@ -237,6 +318,19 @@ def test_only_a_local_reducer_of_the_trial_uses_its_folder(tmp_path):
     assert local.folders == {store.endpoint: str(tmp_path / "store")}
     assert AllowedOrigins.from_environment(environment).folders == {}
     assert AllowedOrigins.from_environment(of_another_round, use_proxies=True).folders == {}
+
+
+def test_reducers_of_knative_and_lambda_do_not_load_the_folder_store(tmp_path):
+    code = """
+import os, sys
+from gradsharding_reducer import aws_lambda, channels, reduce, serve
+from gradsharding_reducer.network.allowed_origins import AllowedOrigins
+channels.channel_type(AllowedOrigins.from_environment(os.environ))
+print([name for name in sys.modules if "folder_store" in name])
+"""
+    with opened_folder(tmp_path) as store:
+        environment = {**os.environ, ORIGINS_VARIABLE: store.endpoint, **store_folders.variables()}
+    assert subprocess.check_output([sys.executable, "-c", code], env=environment) == b"[]\n"
 
 
 def test_earlier_trial_keeps_its_server_when_its_record_is_rewritten(tmp_path):
