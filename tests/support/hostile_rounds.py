@@ -15,7 +15,7 @@ from pathlib import Path
 from support import hostile_documents
 from support.memory_store import MemoryStore
 
-from gradsharding.kube.runtime.allocator import release_large_blocks
+from gradsharding.allocator import release_large_blocks
 from gradsharding.rounds.collection import header_worker
 from gradsharding.rounds.collection.collect import Collector, UpdateRules
 from gradsharding.rounds.collection.expected_model import ExpectedModel

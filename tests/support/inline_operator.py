@@ -7,9 +7,9 @@ import sys
 
 from support.inline_platform import InlinePlatform
 
+from gradsharding.allocator import release_large_blocks
 from gradsharding.kube.logs import configure
 from gradsharding.kube.main import run
-from gradsharding.kube.runtime.allocator import release_large_blocks
 from gradsharding.kube.runtime.settings import read_settings
 from gradsharding.kube.wiring import RETRY_POLICY, OperatorWiring
 from gradsharding.store.s3.s3_bucket import S3Bucket

@@ -16,7 +16,7 @@ from support.memory_store import MemoryStore
 from support.real_models import INDEX, data_bytes, file_start, kimi_k2
 from support.round_kit import PREFIX, spec
 
-from gradsharding.kube.runtime.allocator import release_large_blocks
+from gradsharding.allocator import release_large_blocks
 from gradsharding.rounds.collection.collect import Collector
 from gradsharding.rounds.collection.propose import propose
 

@@ -183,7 +183,7 @@ class FunctionTrainer(_SiteFunction):
             return NoUpdate.NO_EXAMPLES
         weights = without_promotion(weights, dtypes)
         self._warn_of_ties(task, weights, samples)
-        write_weights(path, weights, num_examples)
+        write_weights(path, weights, num_examples, task.workspace.spare_for_update())
         return FinishedUpdate(path, _valid_metrics(metrics, "update", task))
 
     def _check_position(self) -> None:

@@ -68,14 +68,16 @@ def _is_constant(array: NDArray[Any]) -> bool:
     return array.size == 0 or bool((array == array.flat[0]).all())
 
 
-def write_weights(path: Path, weights: Weights, num_examples: int) -> None:
-    """Write an update."""
+def write_weights(
+    path: Path, weights: Weights, num_examples: int, spare: Path | None = None
+) -> None:
+    """Write an update. ``spare`` is as in ``replacing``."""
     buffers = to_buffers(weights, num_examples)
     size = sum(map(len, buffers))
     # Not synced: after a crash, an update is reused only if it has the recorded hash.
     with (
         explain_full_disk(path, "for the update", needed=size),
-        replacing(path, sync=False) as file,
+        replacing(path, sync=False, spare=spare) as file,
     ):
         file.writelines(buffers)
 

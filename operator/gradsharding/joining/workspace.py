@@ -126,13 +126,21 @@ class Workspace:
         self.model_folder.mkdir(exist_ok=True)
         if self._marks().get(self.model_folder) != self._mark:
             (self.model_folder / _MARKER).write_bytes(self._mark)
-        is_folder = key.endswith(INDEX_SUFFIX) or self.shard_size is not None
+        is_folder = self.is_folder(key)
         if is_folder != self.model.is_dir():
             remove_path(self.model)
         if is_folder:  # an interrupted download of one file would never be resumed
             for suffix in (".partial", ".partial.journal"):
                 remove_path(self.model.with_name(self.model.name + suffix))
         return kept
+
+    def is_folder(self, key: str) -> bool:
+        """Check whether the model with this key is downloaded as several files."""
+        return key.endswith(INDEX_SUFFIX) or self.shard_size is not None
+
+    def spare_for_update(self) -> Path | None:
+        """Return a file that a function's update may overwrite. Only a trial has any."""
+        return None
 
     def assemble(self, done: Downloaded, *, is_secure: bool = False) -> None:
         """Link a downloaded model into the model folder, and remove those of earlier models.

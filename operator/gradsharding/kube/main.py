@@ -13,11 +13,11 @@ from typing import Any, cast
 import aiohttp
 import kopf
 
+from gradsharding.allocator import release_large_blocks
 from gradsharding.kube import handlers
 from gradsharding.kube.operator import Operator
 from gradsharding.kube.rounds.orphans import SERIES_LABEL
 from gradsharding.kube.rounds.status import is_terminal
-from gradsharding.kube.runtime.allocator import release_large_blocks
 from gradsharding.kube.runtime.api import FINALIZER, GROUP, PLURAL, SERIES_PLURAL, VERSION, connect
 from gradsharding.kube.runtime.availability import Backoff
 from gradsharding.kube.runtime.settings import Settings

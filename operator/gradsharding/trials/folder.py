@@ -78,6 +78,7 @@ class TrialFolder:
         """The series file with which the runner and all sites last ran to their end."""
         self.best_marker = self._own / "wrote-best"
         """Holds the name of the best model that was written. Any other is the user's own."""
+        self.spares = self._own / "spares"
         self.record = self._own / "trial.json"
         self.functions = self._own / "functions.json"
         self.overwritten = self._own / "overwritten"

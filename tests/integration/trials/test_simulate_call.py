@@ -67,8 +67,40 @@ def test_failed_trial_resumes_inside_an_event_loop(tmp_path, monkeypatch):
     ]
 
 
+@pytest.mark.parametrize("options", [{}, {"compression": "int8"}, {"exclude": ["own"]}])
+def test_sites_that_reuse_each_others_files_get_the_right_model(tmp_path, options):
+    spares = tmp_path / ".simulate/spares"
+    found = []
+
+    def train(weights, site):
+        assert weights["w"] == pytest.approx(4 * (site.round - 1), abs=0.01)
+        weights["w"] += (1, 2, 9)[site.index]
+        return weights, 1
+
+    def evaluate(weights, site):
+        found.append(len(list(spares.iterdir())))
+        return {"value": float(weights["w"][0])}
+
+    initial = {"w": np.zeros(100, "f4"), "own": np.ones(4, "f4")}
+    trial = simulate(
+        initial,
+        train=train,
+        evaluate=evaluate,
+        sites=3,
+        rounds=2,
+        workers=0,
+        directory=tmp_path,
+        **options,
+    )
+
+    assert load(trial.model)["w"] == pytest.approx(8, abs=0.01)
+    assert max(found) == 1  # The other one holds the model that is being scored.
+    assert not spares.exists()
+    assert list(tmp_path.rglob("*.partial")) == []
+
+
 def test_missing_package_names_the_extra():
-    code = "import sys; sys.modules['urllib3'] = None; from gradsharding.trials import simulate"
+    code = "import sys; sys.modules['cloudpickle'] = None; from gradsharding.trials import simulate"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert "[demo]" in done.stderr.splitlines()[-1]
 

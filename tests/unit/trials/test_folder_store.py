@@ -8,8 +8,8 @@ import shutil
 import stat
 import subprocess
 import sys
-from pathlib import Path
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from support.folder_store import FolderWeb, bucket_of, opened_folder
@@ -323,7 +323,8 @@ def test_only_a_local_reducer_of_the_trial_uses_its_folder(tmp_path):
 def test_reducers_of_knative_and_lambda_do_not_load_the_folder_store(tmp_path):
     code = """
 import os, sys
-from gradsharding_reducer import aws_lambda, channels, reduce, serve
+from gradsharding_reducer import channels, reduce
+from gradsharding_reducer.entrypoints import aws_lambda, http_server
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
 channels.channel_type(AllowedOrigins.from_environment(os.environ))
 print([name for name in sys.modules if "folder_store" in name])

@@ -18,6 +18,7 @@ from gradsharding.trials.sites.launch import own_variables, shared_environment
 from gradsharding.trials.workers.dispatch import Dispatcher, dispatching
 from gradsharding.trials.workers.in_caller import CallerTasks
 from gradsharding.trials.workers.site_round import TrialSite, Work
+from gradsharding.trials.workers.spare_files import spare_folder
 from gradsharding.watching.watcher import Snapshot
 
 
@@ -85,7 +86,7 @@ def worker_sites(
             invite=invite_once,
             warn=warn,
         )
-    with serving as serve:
+    with spare_folder(folder.spares), serving as serve:
         for site in sites:
             # Most sites are invited once they are sampled. But an evaluator needs the first model,
             # and a round would not start for sites whose earlier invitations have expired.
@@ -108,6 +109,7 @@ def _work(job: Job, folder: TrialFolder) -> Work:
         test=job.test,
         order=tensor_order(job) if has_functions else (),
         initial_values=initial_values_path(folder) if job.series.exclude else None,
+        spares=folder.spares,
     )
 
 

@@ -11,6 +11,7 @@ import traceback
 from contextlib import suppress
 from multiprocessing.connection import Connection
 
+from gradsharding.allocator import keep_freed_memory
 from gradsharding.trials.workers.child_processes import stand_in_for_script
 from gradsharding.trials.workers.packing import LoadFailed, unpack
 from gradsharding.trials.workers.pool import TaskFailed
@@ -33,6 +34,7 @@ def serve(connection: Connection) -> None:
         connection.send(TaskFailed(str(error)))
         return
     gc.freeze()  # or each full collection would walk through all of PyTorch
+    keep_freed_memory()
     while True:
         task = connection.recv()
         response: object

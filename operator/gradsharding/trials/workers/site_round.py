@@ -51,6 +51,7 @@ from gradsharding.trials.logs import read_tail
 from gradsharding.trials.workers.generators import CopiedGenerators
 from gradsharding.trials.workers.pool import TaskFailed
 from gradsharding.trials.workers.seeding import seed_generators, torch_seed
+from gradsharding.trials.workers.spare_files import RecyclingWorkspace
 
 if TYPE_CHECKING:
     from gradsharding.flower_apps.site import FlowerSite
@@ -80,6 +81,8 @@ class Work:
     order: Sequence[str] = ()
     """The order in which functions get the weights."""
     initial_values: Path | None = None
+    spares: Path | None = None
+    """The folder in which tasks leave their files for later ones."""
 
     @property
     def leaves_final_model(self) -> bool:
@@ -167,6 +170,8 @@ def _take_part(work: Work, task: Task, on_event: OnEvent) -> None:
     scorer = _scorer(work, task)
     invitation = Invitation.from_json(site.invitation.read_bytes(), str(site.invitation))
     workspace = Workspace(site.folder, invitation.pointer_path)
+    if work.spares is not None and isinstance(trainer, FunctionTrainer):
+        workspace = RecyclingWorkspace(site.folder, invitation.pointer_path, work.spares)
     with (
         _environment(site.variables),
         Federation(urls=site.invitation, state_dir=site.folder / STATE) as federation,
