@@ -23,7 +23,7 @@ def is_guessable(seed: object) -> bool:
     Another seed may be secret, and drawn anew at each import. Repeating its numbers would repeat
     privacy noise, which then cancels in the difference of two updates.
     """
-    return isinstance(seed, int | np.integer) and 0 <= seed < _GUESSABLE_SEEDS
+    return isinstance(seed, int | np.integer) and 0 <= int(seed) < _GUESSABLE_SEEDS
 
 
 class OwnSeeds:
