@@ -4,6 +4,7 @@ import json
 import stat
 import uuid
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from support.round_kit import manifest
 from support.series_kit import series
 
 from gradsharding.client import UrlAccess, UrlSet
+from gradsharding.rounds.views import readers_of, view_key
 
 KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL")
 
@@ -215,3 +217,22 @@ def test_series_file_signs_each_config_file_once(bucket, command, series_file, t
     for one in urls.config:
         response = UrlAccess(urls, bucket.name).ask("read", "GET", f"digits/2/{one.name}")
         assert response.body == one.name.encode()
+
+
+def test_plain_http_is_refused_unless_it_is_accepted(command, round_file, tmp_path):
+    folder = tmp_path / "urls"
+    line = ("upload-urls", round_file, "a", "--dir", str(folder))
+    line += ("--public-endpoint", "http://store.test:9000")
+    status, _, err = command(*line)
+    assert (status, folder.exists()) == (2, False)
+    assert "--insecure" in err
+    assert command(*line, "--insecure")[0] == 0
+
+
+def test_url_for_the_manifest_leads_to_the_clients_view(bucket, command, round_file, tmp_path):
+    model = "r/7/model.safetensors"
+    assert command("upload-urls", round_file, "a", "--dir", str(tmp_path))[0] == 0
+    urls = UrlSet.from_json((tmp_path / "a.json").read_bytes(), "a.json")
+    [url] = [read.url for read in urls.reads if read.key == f"{model}.manifest.json"]
+    assert urlsplit(url).path == f"/{bucket.name}/{view_key(model, 'a')}"
+    assert readers_of(bucket, model) == ["a"]
