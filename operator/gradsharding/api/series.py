@@ -174,6 +174,10 @@ class BestSpec:
     has_mode: bool = True
     """Whether the resource gives the mode. A series that began without it ranks by Min."""
 
+    def to_document(self) -> dict[str, Any]:
+        """Return the goal as JSON. A further key would invalidate the stored early finishes."""
+        return {"metric": self.metric, "mode": self.mode, "patience": self.patience}
+
 
 @dataclass(frozen=True, slots=True)
 class RetentionSpec:

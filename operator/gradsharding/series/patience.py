@@ -9,7 +9,6 @@ Raising the patience, or going back to an earlier model, therefore lets the seri
 """
 
 from collections.abc import Callable
-from dataclasses import asdict
 
 from gradsharding.api.series import SeriesSpec
 from gradsharding.documents.keys import ROUND_STORE_SUFFIX
@@ -34,7 +33,7 @@ def read_stop(series: SeriesSpec, output: Bucket, last: int | None) -> EarlyStop
     if document is None or document.get("version") != VERSION:
         return None
     number = document.get("round")
-    if document.get("best") != asdict(goal) or type(number) is not int:
+    if document.get("best") != goal.to_document() or type(number) is not int:
         return None
     if not last <= number < series.last_round:
         return None
@@ -65,6 +64,6 @@ def decide_stop(
     if unimproved() < goal.patience:
         return None
     stop = EarlyStop(current - 1, goal.metric, goal.patience)
-    document = {"version": VERSION, "round": stop.round, "best": asdict(goal)}
+    document = {"version": VERSION, "round": stop.round, "best": goal.to_document()}
     output.put(series.output_key(last) + RECORD_SUFFIX, canonical_json(document))
     return stop

@@ -66,7 +66,7 @@ def _specified(series: SeriesSpec) -> dict[str, Any]:
         "members": sorted(series.trainer_names) or None,
         "evaluators": sorted(series.evaluators) or None,
         "sampling": series.sampling and asdict(series.sampling),
-        "best": series.best and asdict(series.best),
+        "best": series.best and series.best.to_document(),
         "updates": first.to_manifest()["spec"]["updates"],
         "trainerSettings": series.trainer_settings,
     }
