@@ -193,17 +193,22 @@ def test_widening_survives_an_event_after_each_write(start, event, writes):
     assert used(world, 1) == set(order(1)[1:4])
 
 
-@pytest.mark.parametrize(
-    ("changes", "reason"),
-    [({"suspend": True}, Reason.SUSPENDED), ({"rounds": 1}, Reason.FINISHED)],
-    ids=["paused", "shortened"],
-)
-def test_round_that_may_not_start_again_does_not_wait_for_its_reserve(start, changes, reason):
+def test_paused_round_does_not_wait_for_its_reserve(start):
     world = start(**SAMPLED, rounds=2)
     world.reach(2)
     world.stop_sites()
-    world.edit(**changes)
-    assert world.settle() is reason
+    world.edit(suspend=True)
+    assert world.settle() is Reason.SUSPENDED
+
+
+def test_round_that_is_cut_off_does_not_wait_for_its_reserve(start):
+    world = start(**SAMPLED, rounds=2)
+    world.reach(2)
+    world.stop_sites()
+    world.edit(rounds=1)
+    assert world.settle() is Reason.INVALID_SPEC
+    world.discard(2)
+    assert world.settle() is Reason.FINISHED
 
 
 @pytest.mark.parametrize("sampling", [{"count": 3}, {"count": 2, "seed": 9}, None], ids=str)
