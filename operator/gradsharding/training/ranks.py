@@ -66,7 +66,10 @@ class Ranks:
         return compute()
 
     def on_any(self, is_true: bool) -> bool:
-        """Check whether a condition holds on any rank. Every rank must call this."""
+        """Check whether a condition holds on any rank.
+
+        Every rank must call this, after ``from_first``: it would hang if one were in another call.
+        """
         return is_true
 
     def meet(self, tensors: Iterable[torch.Tensor]) -> None:

@@ -422,6 +422,7 @@ class Site:
                 "`for round in site.rounds()`"
             )
         with self._ending_on_error():
+            self._ranks.from_first("submit_evaluation", lambda: None)  # checks that all are here
             if not adapted and self._weights.differs_from_scored_model():
                 raise SettingsError(_SCORES_OWN_MODEL)
             scores = _current_values(metrics)
