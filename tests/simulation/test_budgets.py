@@ -78,7 +78,7 @@ def test_ten_minute_round_is_cheap_and_ends_promptly(start_polling):
     meter = Meter(world)
     world.scheduler.run(590)
     world.reach(3)
-    assert 1000 * meter.usd() <= 0.76, str(meter)
+    assert 1000 * meter.usd() <= 0.75, str(meter)
 
     opened = world.scheduler.now
     last_upload = world.sites["d"].entered[2] + 600

@@ -41,7 +41,7 @@ def test_views_of_a_thousand_members_cost_at_most_one_round_trip(world):
     world.store.before = depth.record
     with observed_maps(depth.overlapping):
         keeper.announce(pointer)
-    assert len(depth.of_views) == 1001
+    assert len(depth.of_views) == 1000
     assert max(depth.of_views) <= max(depth.of_documents) == depth.count
 
 

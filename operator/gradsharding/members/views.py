@@ -22,6 +22,10 @@ class _Round:
     current: set[str] = field(default_factory=set)
     """The members whose stored view is known to be right."""
 
+    def reader_for(self, member: str) -> str:
+        """Name the view that a member reads."""
+        return member if self.views.has_update_of(member) else ANYONE
+
 
 class MemberViews:
     """Reads each manifest once. Every method may raise StoreError."""
@@ -44,18 +48,17 @@ class MemberViews:
         keys = {}
         for model in _models(reads):
             found = self._rounds[model] if model in self._rounds else self._load(model)
-            is_named = found is not None and found.views.has_update_of(member)
-            keys[model + MANIFEST_SUFFIX] = view_key(model, member if is_named else ANYONE)
+            reader = ANYONE if found is None else found.reader_for(member)
+            keys[model + MANIFEST_SUFFIX] = view_key(model, reader)
         return keys
 
     def store(self, members: Collection[str]) -> None:
         """Write the views that these members lack. Those without an update share one."""
         missing = [
-            (model, found, member)
+            (model, found, reader)
             for model, found in list(self._rounds.items())
             if found is not None
-            for member in (ANYONE, *filter(found.views.has_update_of, members))
-            if member not in found.current
+            for reader in sorted({found.reader_for(member) for member in members} - found.current)
         ]
         concurrently(lambda view: self._store(*view), missing, self._output)
 
