@@ -157,7 +157,10 @@ def test_other_label_names_warn_their_site_once(start_series):
     (warning,) = series.results[0].warnings
     assert warning.code == "ConfigMismatch"
     assert [name for name in SITES if repr(name) in warning.message] == ["west"]
-    assert told == {"north": [], "south": [], "west": [f"warning: ConfigMismatch: {warning}"]}
+    (own,) = told.pop("west")
+    assert told == {"north": [], "south": []}
+    assert own.startswith("warning: ConfigMismatch: the sites' label names differ")
+    assert "bad, good" not in own  # the others' labels
 
 
 def test_two_sites_that_differ_are_both_named_despite_long_headers(start_series):
@@ -241,7 +244,10 @@ def test_added_tokens_and_template_name_their_sites(start_series, tmp_path, capl
     _, *parts = message.split("the sites' ")
     named = {part.split()[0]: [name for name in SITES if repr(name) in part] for part in parts}
     assert named == {"tokenizers": ["north"], "chat": ["south"]}
-    assert site_warnings(caplog) == [f"warning: ConfigMismatch: {message}"] * 2
+    template, tokens = sorted(site_warnings(caplog))
+    assert template.startswith("warning: ConfigMismatch: the sites' chat templates differ")
+    assert tokens.startswith("warning: ConfigMismatch: the sites' tokenizers differ")
+    assert not [name for name in SITES if repr(name) in template + tokens]
 
 
 def test_sites_that_pack_to_different_lengths_all_count(start_series, tmp_path):

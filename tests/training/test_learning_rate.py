@@ -20,6 +20,7 @@ def train(trainer, *settings, lr_setting="lr", steps=1, checkpoint=None):
         for number, values in enumerate(settings, 1)
     )
     site = MagicMock(is_secure=False, wants_evaluation=False, rounds=lambda: rounds)
+    site._offer.only_scores = False
     site.__enter__.return_value = site
     rates = []
 
