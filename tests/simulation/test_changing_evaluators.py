@@ -96,6 +96,7 @@ def test_best_model_follows_a_smaller_and_harder_test_set(start):
 def test_best_model_of_a_recent_round_survives_the_removal_of_its_ranking(start, removed):
     world = start(members=members("a"), evaluation=EVALUATION, retention={"rounds": 3})
     world.test_noise = lambda _site, number: 0 if number == 2 else 50
+    world.sites["a"].training_seconds = 10  # or round 4 could end before the ranking
     world.reach(4)
     world.run_until(lambda: world.pointer.best.key == model_key(2))  # ranking follows the opening
     assert world.pointer.round == 4
