@@ -12,6 +12,7 @@ import pytest
 from e2e.kind.minio.add_user import add_user
 from support.e2e.federation import Store
 from support.member_scenario import series_spec
+from support.strict_s3 import LENIENT, StrictS3
 
 from gradsharding import sdk
 from gradsharding.sdk.session.connections import CheckTarget, open_bench
@@ -62,8 +63,15 @@ def test_root_user_fails_both_checks(federation):
     assert set(failures(federation, SHIELDS)) == {"urls-copy-nothing", "minio-policy"}
 
 
-def test_sites_get_urls_only_with_the_policy_or_on_request(federation, sign_as_user):
-    spec = series_spec(federation.name, {"endpoint": ENDPOINT}, ["north", "south"], 1)
+@pytest.fixture
+def on_loopback():
+    """MinIO at an address where plain HTTP is allowed, so that only its policy decides."""
+    with StrictS3(ENDPOINT, LENIENT) as front:
+        yield front.endpoint
+
+
+def test_sites_get_urls_only_with_the_policy_or_on_request(federation, sign_as_user, on_loopback):
+    spec = series_spec(federation.name, {"endpoint": on_loopback}, ["north", "south"], 1)
     series = federation.manifest("study") | {"kind": "AggregationSeries", "spec": spec}
     for issue in (lambda: sdk.invite(series, "north"), lambda: sdk.issue_urls(series, ["north"])):
         with pytest.raises(sdk.UsageError, match="minio-policy"):

@@ -33,7 +33,8 @@ def series_with(changes):
 def test_server_accepts_and_agrees_with_parser(dry_run, case):
     document = series_with(case.changes)
     stored, submitted = parse_series(accepted(dry_run(document))), parse_series(document)
-    for number in (submitted.first_round, submitted.last_round):
+    last = max(submitted.first_round, submitted.last_round)  # a series may have no rounds
+    for number in (submitted.first_round, last):
         assert stored.round(number, None) == submitted.round(number, None)
     assert (stored.pointer, stored.tries, stored.history) == (
         submitted.pointer,
