@@ -42,6 +42,7 @@ def test_sites_need_one_file_for_the_life_of_a_series(coordinator, federation, t
         "round": 7,
         "members_missing": 0,
         "members_expired": 0,
+        "blocked_by_silence": 0,
         "last_model_timestamp_seconds": parse_time(coordinator.get()["status"]["lastModelTime"]),
     }
     wait_for("the gauges of a finished series", lambda: coordinator.gauges() == expected)
