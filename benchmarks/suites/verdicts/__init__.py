@@ -1,1 +1,1 @@
-"""How often `report` names the site that got bad labels, and how often it marks a healthy one."""
+"""Measure how often `report` names a site with bad labels, and how often a healthy one."""

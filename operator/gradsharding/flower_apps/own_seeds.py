@@ -20,7 +20,7 @@ _GUESSABLE_SEEDS = 2**27
 def is_guessable(seed: object) -> bool:
     """Return whether a real site may start every call from this seed.
 
-    Another seed may be secret, and drawn anew at each import. Repeating its numbers would repeat
+    Another seed may be secret, and drawn again at each import. Repeating its numbers would repeat
     privacy noise, which then cancels in the difference of two updates.
     """
     return isinstance(seed, int | np.integer) and 0 <= int(seed) < _GUESSABLE_SEEDS

@@ -36,7 +36,7 @@ class MemberViews:
         self._rounds: dict[str, _Round | None] = {}
 
     def forget(self, model: str) -> None:
-        """Read a model's manifest anew, because a round that runs again writes another."""
+        """Read a model's manifest again, because a round that runs again writes another."""
         self._rounds.pop(model, None)
 
     def load(self, reads: Iterable[ObjectLocation]) -> None:

@@ -122,7 +122,7 @@ def check_rounds(
 
 
 def check_indentation(series: SeriesSpec) -> None:
-    """Raise ResourceError if the series would go on from models that the user means to discard."""
+    """Raise ResourceError if the series would continue from models that the user means to discard."""
     if (series.trainer_settings or {}).get("discardedRounds"):
         raise ResourceError(
             "spec.trainerSettings.discardedRounds is indented too far, and would discard nothing: "

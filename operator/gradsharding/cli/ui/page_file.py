@@ -10,7 +10,7 @@ import typer
 _START = b"""<!doctype html><html lang="en"><meta charset="utf-8">\
 <meta name="viewport" content="width=device-width">\
 <meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'"""
-"""How every report begins, without the line breaks."""
+"""The start of every report, without the line breaks."""
 
 
 def check_page(file: Path | None) -> None:

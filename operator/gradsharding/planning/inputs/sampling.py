@@ -1,4 +1,4 @@
-"""Which rounds and tensors are sampled, for the collector and the cost model."""
+"""Choose the rounds and tensors to sample, for the collector and the cost model."""
 
 import math
 

@@ -67,7 +67,7 @@ _own_seeds = OwnSeeds()
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What all sites share. A string is ``FILE.py:NAME``, and a list of them is a command."""
+    """Settings of all sites. A string is ``FILE.py:NAME``, and a list of them is a command."""
 
     train: Train | str | Sequence[str] | FlowerApp | None
     score: Evaluate | Sequence[str] | FlowerApp | None
