@@ -1,4 +1,6 @@
-"""Validate a release tag and prepare the files that a release publishes. See docs/releasing.md.
+"""Validate a release tag and prepare the files that a release publishes.
+
+contributing/releasing.md has the steps of a release.
 
 Needs only the standard library, so that the jobs with publishing permissions install nothing.
 """

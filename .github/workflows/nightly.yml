@@ -1,4 +1,4 @@
-# The long tests, and those that need a cluster, Ceph, gateways, Wine or the Lambda emulator. docs/testing.md describes them.
+# The long tests, and those that need a cluster, Ceph, gateways, Wine or the Lambda emulator. contributing/testing.md describes them.
 name: Nightly
 
 on:

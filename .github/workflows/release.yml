@@ -1,4 +1,4 @@
-# Publishes a tagged version. docs/releasing.md has the setup and the steps.
+# Publishes a tagged version. contributing/releasing.md has the setup and the steps.
 # The trusted publisher on PyPI names this file and the environment `pypi`.
 name: Release
 

@@ -129,7 +129,7 @@ def test_lines_of_prose_are_short():
 def test_pages_cited_by_code_exist():
     named = set()
     for file in [*CODE.rglob("*.py"), *(ROOT / "reducer_image").rglob("*.py")]:
-        named |= set(re.findall(r"docs/[\w/-]+\.(?:md|json)", file.read_text()))
+        named |= set(re.findall(r"(?:docs|contributing)/[\w/-]+\.(?:md|json)", file.read_text()))
     assert named
     missing = {name for name in named if not (ROOT / name).exists()}
     assert not missing

@@ -11,8 +11,8 @@ import pytest
 import gradsharding
 
 ROOT = Path(__file__).resolve().parents[2]
-CODE_GUIDES = ["CONTRIBUTING.md", "docs/extending.md"]
-PAGES = [*CODE_GUIDES, "docs/concepts/architecture.md", "docs/testing.md"]
+CODE_GUIDES = ["CONTRIBUTING.md", "contributing/extending.md"]
+PAGES = [*CODE_GUIDES, "docs/concepts/architecture.md", "contributing/testing.md"]
 BASES = [ROOT, ROOT / "operator" / "gradsharding", ROOT / "reducer_image"]
 """The directories that a cited path may be relative to."""
 

@@ -39,7 +39,13 @@ def notices_failure(wait, folder):
 def test_every_install_command_is_tested():
     assert_none(f"{name} has no command" for name, recipe in RECIPES.items() if not recipe)
     tested = {arguments for recipe in RECIPES.values() for arguments in recipe}
-    patterns = ("README.md", "docs/*.md", "docs/guides/*.md", "examples/*/README.md")
+    patterns = (
+        "README.md",
+        "contributing/*.md",
+        "docs/*.md",
+        "docs/guides/*.md",
+        "examples/*/README.md",
+    )
     assert_none(
         f"{relative(page)}: add {arguments} to tests/support/install_commands.py"
         for pattern in patterns

@@ -22,7 +22,7 @@ ISOLATED = ("unshare", "--net", "--pid", "--mount-proc", "--kill-child")
 def require(*programs):
     missing = [program for program in programs if not shutil.which(program)]
     if missing:
-        raise SetupError(f"Install {', '.join(missing)}: see docs/testing.md.")
+        raise SetupError(f"Install {', '.join(missing)}: see contributing/testing.md.")
 
 
 def unpacked():

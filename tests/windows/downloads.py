@@ -50,7 +50,7 @@ def unpacked(cache):
     if root.is_dir():
         return root
     if not shutil.which("micromamba"):
-        raise SetupError("Install micromamba: see docs/testing.md.")
+        raise SetupError("Install micromamba: see contributing/testing.md.")
     print(f"Unpacking Windows' Python and NumPy 1.26 into {root} (once) ...", flush=True)
     with tempfile.TemporaryDirectory(dir=cache) as name:
         folder = Path(name, "root")

@@ -68,6 +68,7 @@ def test_unknown_suite_is_rejected(launch):
 
 def test_documented_commands_name_existing_suites():
     files = [ROOT / "Makefile", ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
+    files += ROOT.glob("contributing/**/*.md")
     text = "".join(file.read_text() for file in files)
     names = set(re.findall(r"-m benchmarks ([a-z_]+)", text))
     assert "growth" in names

@@ -158,7 +158,7 @@ def private_cluster(purpose, *, workers=0, config=None, existing=None):
     """
     missing = [program for program in PROGRAMS if not shutil.which(program)]
     if missing:
-        raise ClusterError(f"Not on PATH: {', '.join(missing)}. See docs/testing.md.")
+        raise ClusterError(f"Not on PATH: {', '.join(missing)}. See contributing/testing.md.")
     with _signals_handled_by(_exit_on_signal), ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="gradsharding-kind-"))
         name = existing or f"gs-{purpose}-{uuid.uuid4().hex[:8]}"

@@ -1,7 +1,7 @@
 """Kubernetes API requests of the Knative platform.
 
 Knative has no maintained Python client, so its resources use the official client's custom objects
-API (docs/decisions/operator.md).
+API (contributing/decisions/operator.md).
 """
 
 from collections.abc import Awaitable, Callable
