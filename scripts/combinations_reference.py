@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from gradsharding._shared.secure.identity import Identity
 from gradsharding.api.series import parse_series
 from gradsharding.errors import ResourceError
-from gradsharding.secure.identity import Identity
 from gradsharding_reducer.methods import METHODS, built_in
 
 PAGE = Path(__file__).resolve().parent.parent / "docs/reference/combinations.md"

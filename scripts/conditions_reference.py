@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from gradsharding.reason import Group, Reason, Row
+from gradsharding.errors.reason import Group, Reason, Row
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 PAGES = (DOCS / "reference/conditions.md", DOCS / "reference/manifest.md")

@@ -12,23 +12,23 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from gradsharding.api.spec import RoundSpec
-from gradsharding.demo import averaging, training
-from gradsharding.demo.federation import (
+from gradsharding._coordinator.platforms.local.capped import UNCAPPED_KIND
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.platforms.local.pool import ReducerPool
+from gradsharding._coordinator.rounds.state.step import Finished
+from gradsharding._shared.store import Bucket
+from gradsharding._shared.store.embedded import EmbeddedStore
+from gradsharding._tools.demo import averaging, training
+from gradsharding._tools.demo.federation import (
     DemoFederation,
     Setting,
     check_mean,
     download,
     training_pool,
 )
+from gradsharding._tools.running.rounds import run_on_platform
+from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import GradsShardingError
-from gradsharding.platforms.local.capped import UNCAPPED_KIND
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.platforms.local.pool import ReducerPool
-from gradsharding.rounds.state.step import Finished
-from gradsharding.sdk.rounds import run_on_platform
-from gradsharding.store import Bucket
-from gradsharding.store.embedded import EmbeddedStore
 
 MIB = 1 << 20
 SETTING = Setting(rounds=5)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from gradsharding.store.checks import FACTS, Fact
-from gradsharding.store.checks.site_path import SitePath
+from gradsharding._shared.store.checks import FACTS, Fact
+from gradsharding._shared.store.checks.site_path import SitePath
 
 PAGE = Path(__file__).resolve().parent.parent / "docs/reference/store-checks.md"
 

@@ -97,7 +97,7 @@ def own_user_state(user_state):
 @pytest.fixture(scope="session")
 def seaweedfs(tmp_path_factory):
     """A real S3 server, shared by the tests of one worker."""
-    from gradsharding.store.embedded import EmbeddedStore
+    from gradsharding._shared.store.embedded import EmbeddedStore
 
     with EmbeddedStore.start(tmp_path_factory.mktemp("seaweedfs")) as store:
         yield store

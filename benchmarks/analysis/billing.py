@@ -6,7 +6,7 @@ import statistics
 from math import ceil
 from typing import TYPE_CHECKING
 
-from gradsharding.platforms.aws_lambda.prices import PRICES
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

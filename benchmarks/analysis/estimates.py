@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from analysis.planned_rounds import PlannedRound
 from analysis.table_cells import DEFAULT_LIMIT, MODELS, OURS
 
-from gradsharding.planning.estimates.cost import Work, effort, of_readers, of_updates
-from gradsharding.planning.inputs.sampling import SAMPLED_TENSORS
-from gradsharding.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
-from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, egress_usd
-from gradsharding.sdk.inspection.waiting_cost import HOUR, WaitingCost, waiting_cost
+from gradsharding._coordinator.planning.estimates.cost import Work, effort, of_readers, of_updates
+from gradsharding._coordinator.planning.inputs.sampling import SAMPLED_TENSORS
+from gradsharding._coordinator.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, RATES, egress_usd
+from gradsharding._tools.plans.waiting_cost import HOUR, WaitingCost, waiting_cost
 from gradsharding_reducer.encoding import stored_bytes
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from gradsharding.site_needs import SeriesKind, SiteNeeds, site_needs
+from gradsharding._site.needs import SeriesKind, SiteNeeds, site_needs
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -10,12 +10,16 @@ from baselines.ours import ON_LAMBDA
 from harness.specs import round_spec
 from harness.updates import Workload
 
-from gradsharding.planning.estimates.cost import coordinator_seconds, of_readers, of_updates
-from gradsharding.planning.estimates.traffic import planned_bytes
-from gradsharding.planning.estimates.workload import workload
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import UpdateObject
-from gradsharding.planning.outputs.base_model import (
+from gradsharding._coordinator.planning.estimates.cost import (
+    coordinator_seconds,
+    of_readers,
+    of_updates,
+)
+from gradsharding._coordinator.planning.estimates.traffic import planned_bytes
+from gradsharding._coordinator.planning.estimates.workload import workload
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import UpdateObject
+from gradsharding._coordinator.planning.outputs.base_model import (
     BaseModelPlan,
     PatchOutput,
     PinnedInput,
@@ -23,18 +27,18 @@ from gradsharding.planning.outputs.base_model import (
     keeps_residual,
     state_layout,
 )
-from gradsharding.planning.planner import plan_before_updates
-from gradsharding.planning.sizing.tuning import DEFAULT
-from gradsharding.platforms.aws_lambda.prices import PRICES, RATES
-from gradsharding.sdk.inspection.estimates import estimated
-from gradsharding.sdk.inspection.function_size import size_for
+from gradsharding._coordinator.planning.planner import plan_before_updates
+from gradsharding._coordinator.planning.sizing.tuning import DEFAULT
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, RATES
+from gradsharding._tools.plans.estimates import estimated
+from gradsharding._tools.plans.function_size import size_for
 from gradsharding_reducer.task import DELTAS, RESIDUAL, Extent
 
 if TYPE_CHECKING:
     from harness.layouts import Layout
 
+    from gradsharding._coordinator.planning.plan import Plan
     from gradsharding.api.spec import RoundSpec
-    from gradsharding.planning.plan import Plan
 
 
 @dataclass(frozen=True)

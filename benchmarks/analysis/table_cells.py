@@ -11,7 +11,7 @@ from harness import layouts
 from harness.functions import MIB
 from harness.updates import Workload
 
-from gradsharding.planning.estimates.recommendation import memory_candidates
+from gradsharding._coordinator.planning.estimates.recommendation import memory_candidates
 from gradsharding_reducer.encoding import QUANTIZATIONS, stored_bytes
 
 CLIENTS = 20

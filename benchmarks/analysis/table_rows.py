@@ -24,9 +24,9 @@ from analysis.table_cells import (
     needed_mib,
 )
 
-from gradsharding.planning.estimates.cost import of_readers, of_updates
-from gradsharding.planning.estimates.recommendation import TOLERANCE
-from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, function_usd
+from gradsharding._coordinator.planning.estimates.cost import of_readers, of_updates
+from gradsharding._coordinator.planning.estimates.recommendation import TOLERANCE
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, RATES, function_usd
 from gradsharding_reducer.encoding import stored_bytes
 
 if TYPE_CHECKING:

@@ -22,11 +22,11 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 from harness.specs import TIMEOUT_SECONDS
 
-from gradsharding.platforms.aws_lambda.package import HANDLER, Package, Target
-from gradsharding.platforms.aws_lambda.platform import connect
-from gradsharding.platforms.aws_lambda.readiness import ORIGINS_VARIABLE, Readiness
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding._coordinator.platforms.aws_lambda.package import HANDLER, Package, Target
+from gradsharding._coordinator.platforms.aws_lambda.platform import connect
+from gradsharding._coordinator.platforms.aws_lambda.readiness import ORIGINS_VARIABLE, Readiness
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

@@ -12,9 +12,15 @@ from baselines.systems import Paper
 from harness.specs import TIMEOUT_SECONDS
 from harness.updates import NPY_HEADER
 
+from gradsharding._coordinator.planning.estimates.cost import Work, shard_time
+from gradsharding._coordinator.platforms.aws_lambda.prices import (
+    PRICES,
+    RATES,
+    Arch,
+    estimate,
+    function_usd,
+)
 from gradsharding.api.platforms import LAMBDA
-from gradsharding.planning.estimates.cost import Work, shard_time
-from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, Arch, estimate, function_usd
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -42,9 +42,9 @@ from harness.functions import FunctionError
 from harness.results import DIRECTORY
 from harness.updates import Workload, read_flat
 
+from gradsharding._coordinator.platforms.aws_lambda.package import PYTHONS, Package, Target, build
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, function_usd
 from gradsharding.errors import DeployFailed
-from gradsharding.platforms.aws_lambda.package import PYTHONS, Package, Target, build
-from gradsharding.platforms.aws_lambda.prices import PRICES, function_usd
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

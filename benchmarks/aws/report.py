@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from aws.estimate import OUT_OF_AWS_GB
 from harness.results import write_json
 
-from gradsharding.platforms.aws_lambda.prices import PRICES
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -16,10 +16,10 @@ from harness.functions import FunctionError
 from harness.specs import TIMEOUT_SECONDS, fedavg_task, header_key
 from harness.updates import NPY_DESCR, NPY_HEADER, URL_LIFETIME, npy_header
 
+from gradsharding._coordinator.planning.sizing.memory import Sizing
+from gradsharding._coordinator.planning.sizing.request import SizingRequest
+from gradsharding._coordinator.planning.sizing.sizes import choose
 from gradsharding.errors import RoundFailed
-from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.request import SizingRequest
-from gradsharding.planning.sizing.sizes import choose
 from gradsharding_reducer.task import (
     Extent,
     Outcome,

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from harness.functions import MIB, FunctionError, Functions, Size
 from harness.measured_store import EndpointPool, running
 
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.api.platforms import LAMBDA, LOCAL
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding_reducer.task import ReduceResult
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from gradsharding.store.embedded import EmbeddedStore
+    from gradsharding._shared.store.embedded import EmbeddedStore
 
 
 def environment_for(store: EmbeddedStore) -> dict[str, str]:

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 from harness.updates import URL_LIFETIME, put, weighted_mean
 
-from gradsharding.documents.keys import PATCH_SUFFIX
+from gradsharding._shared.documents.keys import PATCH_SUFFIX
+from gradsharding._tools.verification import quantized
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.encoding import chosen_encodings, describe
 from gradsharding.formats.safetensors import write_packed
-from gradsharding.verification import quantized
 from gradsharding_reducer.encoding import BLOCK, QUANTIZATIONS
 from gradsharding_reducer.quantization import quantize
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from harness.updates import Workload
     from numpy.typing import NDArray
 
-    from gradsharding.store.s3.s3_bucket import S3Bucket
+    from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
     Bytes = NDArray[np.uint8]
 

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 
 from harness import quota
 
-from gradsharding.platforms.local import capped
-from gradsharding.platforms.local.cgroups import CgroupOwner, owners, remove
+from gradsharding._coordinator.platforms.local import capped
+from gradsharding._coordinator.platforms.local.cgroups import CgroupOwner, owners, remove
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -19,8 +19,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, NamedTuple
 
-from gradsharding.store.embedded import EmbeddedStore, find_weed
-from gradsharding.store.embedded.seaweedfs import is_free
+from gradsharding._shared.store.embedded import EmbeddedStore, find_weed
+from gradsharding._shared.store.embedded.seaweedfs import is_free
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

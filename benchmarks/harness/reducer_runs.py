@@ -14,9 +14,9 @@ from harness.native import RangeJob
 from harness.specs import fedavg_task, header_key
 from harness.updates import URL_LIFETIME, npy_header, put
 
-from gradsharding.planning.outputs.parts import cut
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding._coordinator.planning.outputs.parts import cut
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding_reducer.reading.blocks import blocks
 from gradsharding_reducer.task import (
     DTYPES,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from gradsharding.planning.sizing.memory import Sizing
+    from gradsharding._coordinator.planning.sizing.memory import Sizing
 
 MIB = 1 << 20
 OUTPUT_HEADER = b"{}".ljust(1024)

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from harness.updates import URL_LIFETIME
 
+from gradsharding._coordinator.planning.outputs.parts import cut
 from gradsharding.api.spec import parse_round
-from gradsharding.planning.outputs.parts import cut
 from gradsharding_reducer.task import Header, Method, Part, ReduceTask, Tuning
 
 if TYPE_CHECKING:
@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
     from harness.updates import Workload
 
+    from gradsharding._coordinator.planning.sizing.memory import Sizing
+    from gradsharding._shared.store.s3.s3_bucket import S3Bucket
     from gradsharding.api.spec import RoundSpec
-    from gradsharding.planning.sizing.memory import Sizing
-    from gradsharding.store.s3.s3_bucket import S3Bucket
     from gradsharding_reducer.task import Run, Source
 
 TIMEOUT_SECONDS = 900

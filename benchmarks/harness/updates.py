@@ -25,7 +25,7 @@ import numpy as np
 import urllib3
 from harness import layouts
 
-from gradsharding.store import Completion
+from gradsharding._shared.store import Completion
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from harness.layouts import Layout
     from numpy.typing import NDArray
 
-    from gradsharding.store.s3.s3_bucket import S3Bucket
+    from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
 RANDOM_MODELS = 4
 NPY_HEADER = 128

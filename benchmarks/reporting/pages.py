@@ -30,7 +30,7 @@ from harness.results import (
 from jinja2 import ChainableUndefined, Environment, FileSystemLoader
 from reporting import charts, formatting
 
-from gradsharding.platforms.aws_lambda.prices import PRICES
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

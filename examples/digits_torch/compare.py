@@ -18,8 +18,8 @@ from pathlib import Path
 import numpy as np
 import yaml
 
-from gradsharding.demo import training
-from gradsharding.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded import EmbeddedStore
+from gradsharding._tools.demo import training
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]

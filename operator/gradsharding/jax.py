@@ -18,10 +18,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
+from gradsharding._site.model_files.writing import CHUNK_BYTES
 from gradsharding.errors import UpdateError
 from gradsharding.formats import quoted
 from gradsharding.formats.npy import TENSOR_NAME
-from gradsharding.model_files.writing import CHUNK_BYTES
 from gradsharding.numpy import chosen_arrays, replacements
 from gradsharding.numpy import save_update as save_arrays
 

@@ -103,14 +103,14 @@ def test_no_test_patches_project_code():
     "line",
     [
         'monkeypatch.setattr(memory, "MIN_PART", 1)',
-        'monkeypatch.setattr("gradsharding.planning.sizing.memory.MIN_PART", 1)',
+        'monkeypatch.setattr("gradsharding._coordinator.planning.sizing.memory.MIN_PART", 1)',
         'patch.object(memory, "MIN_PART", 1)',
-        'mock.patch("gradsharding.planning.sizing.memory.MIN_PART", 1)',
+        'mock.patch("gradsharding._coordinator.planning.sizing.memory.MIN_PART", 1)',
         'monkeypatch.setattr(sizing.memory, "MIN_PART", 1)',
     ],
 )
 def test_detects_each_patching_style(line):
-    text = f"from gradsharding.planning import sizing\nfrom gradsharding.planning.sizing import memory\n{line}\n"
+    text = f"from gradsharding._coordinator.planning import sizing\nfrom gradsharding._coordinator.planning.sizing import memory\n{line}\n"
     assert list(replaced(ast.parse(text))) == [("MIN_PART", 3)]
 
 
@@ -124,6 +124,12 @@ def test_detects_each_patching_style(line):
 )
 def test_ignores_third_party_patches(line):
     assert (
-        list(replaced(ast.parse(f"from gradsharding.planning import plan as memory\n{line}\n")))
+        list(
+            replaced(
+                ast.parse(
+                    f"from gradsharding._coordinator.planning import plan as memory\n{line}\n"
+                )
+            )
+        )
         == []
     )

@@ -5,8 +5,8 @@ from itertools import pairwise
 from chaos.history import MANIFEST_SUFFIX
 from support.e2e.training import NAMES, POINTER, model_key
 
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import RoundFailed
-from gradsharding.verification.verify import verify
 
 VECTORS = ("momentum", "variance")
 STATES = ("Collecting", "Aggregating", "Finished")

@@ -8,8 +8,8 @@ from chaos.checks import round_keys, update_keys
 from chaos.history import MANIFEST_SUFFIX
 from support.e2e.training import NAMES, POINTER, model_key
 
-from gradsharding.rounds.views import ANYONE, view_key
-from gradsharding.secure.phases import Phase, message_key, published_key
+from gradsharding._coordinator.rounds.views import ANYONE, view_key
+from gradsharding._shared.secure.phases import Phase, message_key, published_key
 
 CLEANUP_SECONDS = 30
 """The time that the runner gets to tidy up after it has announced the end."""

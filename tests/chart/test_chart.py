@@ -10,9 +10,9 @@ from support import chart
 from support.chart import CHART, IMAGES, ROOT, helm, merged, rules, template
 from support.metrics import metrics_in, metrics_of_the_operator
 
+from gradsharding._coordinator.platforms.knative.service import MANAGED_BY, build_service
 from gradsharding.kube.installation_check import FUNCTION
 from gradsharding.kube.runtime.settings import DEFAULT_ENDPOINTS, PREFIX, Settings, read_settings
-from gradsharding.platforms.knative.service import MANAGED_BY, build_service
 
 pytestmark = pytest.mark.cluster
 

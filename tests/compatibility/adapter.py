@@ -27,10 +27,10 @@ def choices(option):
 def reserialized(kind, body):
     """Read a stored plan or outcome and write it again."""
     if kind == "plan":
-        from gradsharding.planning.plan import Plan
+        from gradsharding._coordinator.planning.plan import Plan
 
         return Plan.from_json(body).to_json()
-    from gradsharding.rounds.state.outcome import Decision
+    from gradsharding._coordinator.rounds.state.outcome import Decision
 
     # The lists of participants are written from the plan and never read back by this class.
     names = ("version", "outcome", "revision", "drop", "reason", "message", "attempts", "decided")
@@ -40,50 +40,50 @@ def reserialized(kind, body):
 
 def unusable_updates(spec, endpoint):
     """Return the ETags that a series would ask clients to replace after a failed round."""
-    from gradsharding.rounds.results import unusable_updates
-    from gradsharding.sdk.session.connections import open_buckets
+    from gradsharding._coordinator.rounds.results import unusable_updates
+    from gradsharding._tools.session.connections import open_buckets
 
     return unusable_updates(open_buckets(spec, None, endpoint)[1], spec)
 
 
 def reserialized_access(body):
     """Read an access document, or the notice that replaced it, and write it again."""
-    from gradsharding.documents.invitation import parse_access
+    from gradsharding._shared.documents.invitation import parse_access
 
     return parse_access(body, "the access document").to_json()
 
 
 def reserialized_evaluation(body):
     """Read a site's evaluation, or the record of a model, and write it again."""
-    from gradsharding.documents.evaluation import Evaluation, ModelEvaluations
+    from gradsharding._shared.documents.evaluation import Evaluation, ModelEvaluations
 
     kind = ModelEvaluations if "sites" in json.loads(body) else Evaluation
     return kind.from_json(body).to_json()
 
 
 def public_key_in(key_file):
-    from gradsharding.client.secure.identity_file import read_identity
+    from gradsharding._site.federation.secure.identity_file import read_identity
 
     return read_identity(key_file).public_key
 
 
 def may_enter(key_file, roster, number):
     """Return whether a site's round record lets it enter a round, and record it if so."""
-    from gradsharding.client.secure.ledger import Ledger
+    from gradsharding._site.federation.secure.ledger import Ledger
 
     return Ledger(key_file).enter(roster, number) is None
 
 
 def recorded_roster(key_file, roster):
     """Return the roster in a site's round record of this series."""
-    from gradsharding.client.secure.ledger import Ledger
+    from gradsharding._site.federation.secure.ledger import Ledger
 
     return Ledger(key_file).accepted(roster, roster.fingerprint)
 
 
 def collection_time(store, key):
     """Return the start and the extension in a round's stored deadline."""
-    from gradsharding.rounds.state.deadline import read_collection_time
+    from gradsharding._coordinator.rounds.state.deadline import read_collection_time
 
     found = read_collection_time(store, SimpleNamespace(deadline=key))
     return found.started, found.outage_seconds
@@ -91,21 +91,21 @@ def collection_time(store, key):
 
 def expiry_marks(store, pointer_key):
     """Return when each expired member was invited, and when its lapse was noticed."""
-    from gradsharding.members.expiry import read_marks
+    from gradsharding._coordinator.members.expiry import read_marks
 
     marks = read_marks(store, pointer_key)
     return {name: (mark.invited, mark.since) for name, mark in marks.items()}
 
 
 def notice_key(prefix, member):
-    from gradsharding.secure.phases import notice_key
+    from gradsharding._shared.secure.phases import notice_key
 
     return notice_key(prefix, member)
 
 
 def accepts_notice(roster, number, member, body):
-    from gradsharding.secure.phases import ProtocolError
-    from gradsharding.secure.transcript import Transcript
+    from gradsharding._shared.secure.phases import ProtocolError
+    from gradsharding._shared.secure.transcript import Transcript
 
     try:
         Transcript(roster, number).check_notice(member, body)
@@ -116,8 +116,8 @@ def accepts_notice(roster, number, member, body):
 
 def is_pinned(invitation_file):
     """Return whether a site's records forbid plain updates with this invitation."""
+    from gradsharding._site.federation.access.pin_record import PinRecord
     from gradsharding.client import Invitation
-    from gradsharding.client.series.access.pin_record import PinRecord
 
     invitation = Invitation.from_json(invitation_file.read_bytes(), invitation_file.name)
     return PinRecord(invitation_file, invitation, None).is_pinned()
@@ -146,18 +146,18 @@ def series_gauges():
 
 def signal_key(pointer_key):
     """Return the key that ``invite`` changes and a runner watches."""
-    from gradsharding.members.documents import Documents
+    from gradsharding._coordinator.members.documents import Documents
 
     return Documents(None, pointer_key).signal_key
 
 
 def filled_secret(series_file, pointer_key, member):
     """Return an invited member's Secret as the operator fills it."""
+    from gradsharding._coordinator.members.delivery import sign_delivery
+    from gradsharding._coordinator.members.documents import Documents
+    from gradsharding._tools.session.connections import open_buckets
     from gradsharding.api.series import load_series
     from gradsharding.kube.invitations.secret import TYPE, patch_for
-    from gradsharding.members.delivery import sign_delivery
-    from gradsharding.members.documents import Documents
-    from gradsharding.sdk.session.connections import open_buckets
 
     series = load_series(Path(series_file).read_text(), series_file)
     bucket, _ = open_buckets(series.round(1, None), None, None)
@@ -168,8 +168,8 @@ def filled_secret(series_file, pointer_key, member):
 
 def rewritten_secret(secret):
     """Read a member's Secret, check that the operator may write it, and fill it again."""
+    from gradsharding._coordinator.members.delivery import Delivery
     from gradsharding.kube.invitations.secret import check_writable, copy_in, patch_for
-    from gradsharding.members.delivery import Delivery
 
     held = copy_in(secret)
     check_writable(secret, held.invitation)
@@ -180,8 +180,8 @@ def weight_sketches():
     """Sketch fixed weights with PyTorch, and return the metadata and the values in it."""
     import torch
 
+    from gradsharding._site.pytorch.sketches import sketch_of
     from gradsharding.formats.metadata.frozen import frozen_mark
-    from gradsharding.torch._sketches import sketch_of
 
     sketches = {}
     # The first does not divide into the sketch, and only a part of the second is read.
@@ -233,9 +233,9 @@ def claim(series_file, namespace, uid):
 
     import yaml
 
+    from gradsharding._tools.session.connections import open_buckets
     from gradsharding.api.series import load_series
     from gradsharding.kube.series.claims import ClaimedByAnother, Claims
-    from gradsharding.sdk.session.connections import open_buckets
 
     text = Path(series_file).read_text()
     body = yaml.safe_load(text)
@@ -261,19 +261,19 @@ def claim(series_file, namespace, uid):
 
 
 def is_sit_out_notice(body):
-    from gradsharding.documents.sit_out import is_notice
+    from gradsharding._shared.documents.sit_out import is_notice
 
     return is_notice(body)
 
 
 def status_notices():
     """Return the content of the notice for each state."""
-    from gradsharding.documents.status_notice import SiteState
+    from gradsharding._shared.documents.status_notice import SiteState
 
     return {state.value: state.body.decode() for state in SiteState}
 
 
 def state_in_notice(body):
-    from gradsharding.documents.status_notice import STATE_OF_SIZE
+    from gradsharding._shared.documents.status_notice import STATE_OF_SIZE
 
     return STATE_OF_SIZE[len(body)]

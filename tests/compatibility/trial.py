@@ -12,7 +12,7 @@ from compatibility.scenarios import update
 
 # A trial needs its port again, so record it on one that no other test's store can draw.
 FIX_PORT = """
-from gradsharding.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded import EmbeddedStore
 start = EmbeddedStore.start
 EmbeddedStore.start = lambda directory, port, **options: start(directory, 10101, **options)
 """

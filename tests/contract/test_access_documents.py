@@ -7,11 +7,11 @@ import urllib3
 from support.command_runs import Desk
 from support.series_kit import POINTER, series
 
+from gradsharding._coordinator.series.session import SeriesSession
+from gradsharding._shared.documents.invitation import Invitation, Revocation, parse_access
 from gradsharding.api.pointer import Model, Pointer, SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.client import UrlAccess, upload
-from gradsharding.documents.invitation import Invitation, Revocation, parse_access
-from gradsharding.series.session import SeriesSession
 
 
 def test_invited_member_uploads_in_parts_until_it_is_removed(seaweedfs, tmp_path):

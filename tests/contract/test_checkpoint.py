@@ -10,13 +10,13 @@ from huggingface_hub import hf_hub_download
 from support.environment import callers_proxy
 from support.round_kit import manifest, mean, tensors, upload_checkpoint
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.spec import parse_round
 from gradsharding.client import Store, download
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.verification.verify import verify
 
 pytestmark = pytest.mark.timeout(180)
 

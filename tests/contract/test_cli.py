@@ -14,12 +14,12 @@ from support.command_runs import MAIN, RUN, values
 from support.round_kit import mean
 from support.sweeps import soak
 
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding_reducer import kernels
 
 STUCK = """
-from gradsharding.platforms.local import platform as local
+from gradsharding._coordinator.platforms.local import platform as local
 
 class Stuck(local.LocalPlatform):
     def __init__(self, **options):

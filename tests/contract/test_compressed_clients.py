@@ -10,9 +10,9 @@ import pytest
 import safetensors.numpy
 from support.real_series import NO_KEYS, POINTER, write
 
+from gradsharding._tools.verification.verify import verify
 from gradsharding.client import Federation, Store, load
 from gradsharding.errors import StoreRefused
-from gradsharding.verification.verify import verify
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -4,10 +4,10 @@ import time
 
 import pytest
 
+from gradsharding._shared.documents.urls import Read
+from gradsharding._site.transport.connection.operations import overwrite, read_if_exists
+from gradsharding._site.transport.connection.url_access import UrlAccess
 from gradsharding.client import Store, UrlSet
-from gradsharding.client.connection.operations import overwrite, read_if_exists
-from gradsharding.client.connection.url_access import UrlAccess
-from gradsharding.documents.urls import Read
 
 KEY = "pointer.json"
 

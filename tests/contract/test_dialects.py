@@ -8,11 +8,11 @@ import urllib3
 from support.strict_s3 import AWS, CEPH, R2, Profile, StrictStore
 from support.strict_s3.ceph import IgnoreCondition, add_request_id
 
+from gradsharding._shared.store import Completion
+from gradsharding._shared.store.checks import FACTS, Bench, Result, examine
+from gradsharding._shared.store.preflight import preflight
 from gradsharding.cli.ui.outages import showing_outages
 from gradsharding.errors import StoreUnsupported
-from gradsharding.store import Completion
-from gradsharding.store.checks import FACTS, Bench, Result, examine
-from gradsharding.store.preflight import preflight
 
 UPLOAD_CHECKS = ("complete-once", "complete-again", "abort", "uploads-listed")
 VERSIONED_CEPH = Profile("versioned-ceph", lambda: [*CEPH.rules(), IgnoreCondition("PutObject")])

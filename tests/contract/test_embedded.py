@@ -24,19 +24,19 @@ from pathlib import Path
 import pytest
 import urllib3
 
+from gradsharding._shared.store import embedded
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.embedded import EmbeddedStore, find_weed, supervisor
+from gradsharding._shared.store.embedded.seaweedfs import Ports
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.store import embedded
-from gradsharding.store.credentials import static
-from gradsharding.store.embedded import EmbeddedStore, find_weed, supervisor
-from gradsharding.store.embedded.seaweedfs import Ports
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 pytestmark = pytest.mark.server
 
 STARTER = """
 import json, sys, time
 from pathlib import Path
-from gradsharding.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded import EmbeddedStore
 
 with EmbeddedStore.start(Path(sys.argv[1])) as store:
     store.create_bucket("kept").put("key", b"body")
@@ -223,7 +223,7 @@ class TestSupervisor:
     def test_server_exits_when_parent_is_signaled(self, tmp_path, sign):
         """The parent has no SIGTERM handler, so it exits without cleaning up."""
         starter = (
-            "import signal, subprocess, sys, time; from gradsharding.store.embedded import supervisor; "
+            "import signal, subprocess, sys, time; from gradsharding._shared.store.embedded import supervisor; "
             # a test run in the background inherits it ignored
             "signal.signal(signal.SIGINT, signal.default_int_handler); "
             "subprocess.Popen([sys.executable, supervisor.__file__, '', 'bash', '-c', 'echo up; sleep 600 & wait', "

@@ -14,8 +14,8 @@ from support.earlier_release import ROOT, export
 from support.member_scenario import MODEL, PATIENCE
 from support.sweeps import soak
 
+from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding.client import Store, UrlAccess, upload
-from gradsharding.members.issuing import Issuer, UrlRequest
 
 MIB = 1 << 20
 KEY = "1/north.safetensors"

@@ -18,8 +18,8 @@ from support import macos
 from support.reducer.object_server import ObjectServer
 from support.reducer.shards import make_shard
 
-from gradsharding.store.embedded import supervisor, without_aws_variables
-from gradsharding.store.embedded.seaweedfs import Ports
+from gradsharding._shared.store.embedded import supervisor, without_aws_variables
+from gradsharding._shared.store.embedded.seaweedfs import Ports
 
 MIB = 1 << 20
 PATIENCE = 300
@@ -135,7 +135,7 @@ def start_trial(mac):
     options = ("--sites", "2", "--rounds", "2", "--dir", "trial")
     mac.cli("simulate", "initial.npz", "--exec", "python train.py", *options)
     commands = mac.note_processes_when((mac.folder / "second-round").exists)
-    for name in ("gradsharding_reducer", "gradsharding.trials.workers", "train.py"):
+    for name in ("gradsharding_reducer", "gradsharding._tools.trials.workers", "train.py"):
         assert name in commands
 
 
@@ -221,8 +221,8 @@ def test_busy_reducer_exits_with_killed_owner(mac):
         mac.python(
             f"""
             import asyncio
-            from gradsharding.platforms.base import FunctionSpec
-            from gradsharding.platforms.local.platform import LocalPlatform
+            from gradsharding._coordinator.platforms.base import FunctionSpec
+            from gradsharding._coordinator.platforms.local.platform import LocalPlatform
             from gradsharding_reducer.task import ReduceTask
             platform = LocalPlatform()
             asyncio.run(platform.prepare(FunctionSpec(96, 600, 1, 1, ({server.origin!r},))))
@@ -238,7 +238,7 @@ def test_reducer_gets_certificates_and_writes_no_core_file(mac):
     mac.python(
         """
         import asyncio
-        from gradsharding.platforms.local.launcher import Launcher, Sandbox
+        from gradsharding._coordinator.platforms.local.launcher import Launcher, Sandbox
         launcher = Launcher()
         asyncio.run(launcher.choose_cap())
         command = ["/bin/sh", "-c", "echo $GRADSHARDING_CA_PEM; ulimit -H -c"]
@@ -252,7 +252,7 @@ def test_shell_script_of_a_site_ends_with_killed_trial(mac):
     mac.python(
         """
         import os, pathlib
-        from gradsharding.trials.processes import Launch, supervising
+        from gradsharding._tools.trials.processes import Launch, supervising
         with supervising() as start:
             script = ["/bin/sh", "-c", "sleep 600 & touch started; wait"]
             start(Launch(script, os.environ, pathlib.Path("log")))

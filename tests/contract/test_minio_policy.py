@@ -15,8 +15,8 @@ from support.member_scenario import series_spec
 from support.strict_s3 import LENIENT, StrictS3
 
 from gradsharding import sdk
-from gradsharding.sdk.session.connections import CheckTarget, open_bench
-from gradsharding.store.checks import FACTS, Result, examine
+from gradsharding._shared.store.checks import FACTS, Result, examine
+from gradsharding._tools.session.connections import CheckTarget, open_bench
 
 POLICY = Path(__file__).parents[2] / "docs/policies/minio.json"
 ENDPOINT = os.environ.get("MINIO_ENDPOINT")

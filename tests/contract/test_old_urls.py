@@ -4,8 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
 KEY = "a folder/ü+.json"
 

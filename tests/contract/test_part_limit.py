@@ -10,10 +10,10 @@ import pytest
 from support.round_kit import MANY_PARTS, OUTPUT, run, spec, upload
 from support.strict_s3 import SCALEWAY, StrictStore
 
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.reason import Reason
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding.errors.reason import Reason
 
 SHARDS = 100
 

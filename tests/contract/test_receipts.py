@@ -10,12 +10,12 @@ from support.cli_runner import CliRunner
 from support.e2e.waiting import wait_for
 from support.member_scenario import MODEL, PATIENCE, POINTER
 
+from gradsharding._coordinator.members.keeper import AccessKeeper
+from gradsharding._coordinator.members.receipts import CHECK_SECONDS
+from gradsharding._tools.session.resources import read_series
 from gradsharding.api.pointer import Model, Pointer, SeriesState
 from gradsharding.client import Federation
 from gradsharding.errors import ModelWarning
-from gradsharding.members.keeper import AccessKeeper
-from gradsharding.members.receipts import CHECK_SECONDS
-from gradsharding.sdk.session.resources import read_series
 
 SITES = ["north", "south", "west"]
 KEY = "sites/1/updates/north.safetensors"

@@ -10,10 +10,10 @@ import safetensors.numpy
 from support.real_series import POINTER, federation, put_pointer, write
 from support.server_step_rounds import put
 
+from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
+from gradsharding._shared.documents.urls import ObjectLocation
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import Federation, Store, TooLate
-from gradsharding.documents.urls import ObjectLocation
-from gradsharding.members.issuing import Issuer, UrlRequest
 
 pytestmark = pytest.mark.timeout(180)
 

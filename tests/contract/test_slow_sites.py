@@ -10,11 +10,11 @@ from support.slow_site_scenario import CHANGES, SlowSiteScenario
 from support.slow_site_series import LateSeries
 from support.stepped_series import POINTER
 
+from gradsharding._shared.documents.evaluation import Evaluation, evaluation_key
+from gradsharding._shared.documents.urls import UpdateUrls, UrlSet
+from gradsharding._site.federation.evaluating import send_evaluation
+from gradsharding._site.transport.connection.url_access import UrlAccess
 from gradsharding.api.pointer import Pointer
-from gradsharding.client.connection.url_access import UrlAccess
-from gradsharding.client.series.evaluating import send_evaluation
-from gradsharding.documents.evaluation import Evaluation, evaluation_key
-from gradsharding.documents.urls import UpdateUrls, UrlSet
 from gradsharding.errors import StoreRefused
 
 

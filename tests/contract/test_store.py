@@ -25,17 +25,17 @@ from support.folder_store import FolderWeb, opened_folder
 from support.memory_store import MemoryStore
 from support.strict_s3 import AWS, CEPH, StrictStore
 
+from gradsharding._shared.store import Completion
+from gradsharding._shared.store.checks import FACTS, Bench, Result, examine
+from gradsharding._shared.store.checks.bench import md5
+from gradsharding._shared.store.credentials import ambient, static
+from gradsharding._shared.store.preflight import preflight
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.stuck_uploads import is_stuck
+from gradsharding._shared.store.wire.retry import COORDINATOR_POLICY, RetryPolicy
+from gradsharding._tools.trials.job import BUCKET
 from gradsharding.client import Store as ClientStore
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.store import Completion
-from gradsharding.store.checks import FACTS, Bench, Result, examine
-from gradsharding.store.checks.bench import md5
-from gradsharding.store.credentials import ambient, static
-from gradsharding.store.preflight import preflight
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.stuck_uploads import is_stuck
-from gradsharding.store.wire.retry import COORDINATOR_POLICY, RetryPolicy
-from gradsharding.trials.job import BUCKET
 
 ENDPOINT = os.environ.get("S3_CONTRACT_ENDPOINT")
 

@@ -6,11 +6,11 @@ import socket
 import numpy as np
 import pytest
 
+from gradsharding._shared.store.checks import FACTS, Result, examine
+from gradsharding._shared.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded.seaweedfs import find_weed
+from gradsharding._tools.session.connections import CheckTarget, open_bench
 from gradsharding.client import Store, download, upload
-from gradsharding.sdk.session.connections import CheckTarget, open_bench
-from gradsharding.store.checks import FACTS, Result, examine
-from gradsharding.store.embedded import EmbeddedStore
-from gradsharding.store.embedded.seaweedfs import find_weed
 
 pytestmark = pytest.mark.server
 DOMAIN = "s3.test"

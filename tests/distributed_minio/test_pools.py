@@ -2,10 +2,10 @@
 
 import pytest
 
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.preflight import preflight
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.errors import StoreUnsupported
-from gradsharding.store.credentials import static
-from gradsharding.store.preflight import preflight
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 
 def test_checks_name_the_pools(minio, study):

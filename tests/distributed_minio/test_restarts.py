@@ -9,12 +9,12 @@ from threading import Event
 from support.access_world import large
 from support.distributed_minio import SERVERS
 
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._site.federation.access.base import SeriesAccess
+from gradsharding._site.federation.last_wait import LastWait
 from gradsharding.client import Store
-from gradsharding.client.series.access.base import SeriesAccess
-from gradsharding.client.series.last_wait import LastWait
 from gradsharding.errors import StoreUnreachable
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 ROUNDS = 8
 POINTER = "latest.json"

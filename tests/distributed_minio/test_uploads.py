@@ -11,19 +11,19 @@ from support.distributed_minio import KEYS, PATIENCE_SECONDS
 from support.e2e.waiting import wait_for
 from support.round_kit import NO_PAUSES, OUTPUT
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding._coordinator.rounds.wait_policy import WaitPolicy
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.stuck_uploads import is_stuck
+from gradsharding._tools.verification.verify import verify
 from gradsharding.client import RetryPolicy, Store, UrlAccess, upload
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.members.issuing import Issuer, UrlRequest
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.rounds.state.step import Calls
-from gradsharding.rounds.wait_policy import WaitPolicy
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.stuck_uploads import is_stuck
-from gradsharding.verification.verify import verify
 
 MIB = 1 << 20
 UPDATE = {"w": np.arange(40 * MIB // 4, dtype=np.int32)}

@@ -6,8 +6,8 @@ import pytest
 from support.custom_rounds import EXAMPLES
 from support.tutorials import ROOT
 
+from gradsharding._tools.custom_methods.method_file import declare
 from gradsharding.api.spec import load_round
-from gradsharding.custom_methods.method_file import declare
 
 
 @pytest.mark.parametrize("name", ["fednova", "qfedavg", "geometric_median"])

@@ -14,15 +14,15 @@ from support.offenders import assert_none, relative
 from support.round_kit import document, make_round, run, tensors, upload
 from support.scripts import script
 
+from gradsharding._coordinator.planning.sizing import memory
+from gradsharding._coordinator.planning.sizing.request import SizingRequest
+from gradsharding._coordinator.planning.sizing.sizes import choose
+from gradsharding._coordinator.rounds.collection.propose import SURPLUS
+from gradsharding._coordinator.rounds.rules.revise import OVERLOADED, OVERWRITTEN, REMOVED, UNPINNED
+from gradsharding._coordinator.rounds.state.progress import BAD_VALUE_DESCRIPTIONS
+from gradsharding.errors.reason import Group, Reason
 from gradsharding.formats import FORMATS, suffixes
 from gradsharding.kube.runtime.settings import PREFIX, read_settings
-from gradsharding.planning.sizing import memory
-from gradsharding.planning.sizing.request import SizingRequest
-from gradsharding.planning.sizing.sizes import choose
-from gradsharding.reason import Group, Reason
-from gradsharding.rounds.collection.propose import SURPLUS
-from gradsharding.rounds.rules.revise import OVERLOADED, OVERWRITTEN, REMOVED, UNPINNED
-from gradsharding.rounds.state.progress import BAD_VALUE_DESCRIPTIONS
 
 CODE = ROOT / "operator" / "gradsharding"
 MIB = 1 << 20

@@ -9,10 +9,10 @@ from support.doc_pages import rows, text
 from support.reducer.object_server import ObjectServer
 from support.reducer.stepped import Case, Tensor
 
+from gradsharding._coordinator.planning.sizing.request import SizingRequest
+from gradsharding._coordinator.planning.sizing.sizes import choose
+from gradsharding._tools.verification import reference
 from gradsharding.errors import RoundFailed
-from gradsharding.planning.sizing.request import SizingRequest
-from gradsharding.planning.sizing.sizes import choose
-from gradsharding.verification import reference
 from gradsharding_reducer.methods import METHODS
 
 

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from gradsharding.reason import WarningCode
+from gradsharding.errors.reason import WarningCode
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "warnings.md"
 

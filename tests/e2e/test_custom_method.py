@@ -14,7 +14,7 @@ from support.custom_rounds import EXAMPLES
 from support.e2e.federation import tensors
 from support.e2e.series import Series
 
-from gradsharding.custom_methods.method_file import declare
+from gradsharding._tools.custom_methods.method_file import declare
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.xdist_group("custom")]
 

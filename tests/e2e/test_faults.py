@@ -6,7 +6,7 @@ from support.e2e.s3_proxy import process_of
 from support.e2e.waiting import wait_for
 from support.soak_cases import soak_except
 
-from gradsharding.rounds.rules.revise import OVERWRITTEN, REMOVED
+from gradsharding._coordinator.rounds.rules.revise import OVERWRITTEN, REMOVED
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.xdist_group("faults")]
 

@@ -15,7 +15,7 @@ from support.e2e.waiting import wait_for
 from support.lambda_front import LambdaFront
 from support.strict_s3 import AWS, StrictS3
 
-from gradsharding.platforms.aws_lambda.package import reducer_files
+from gradsharding._coordinator.platforms.aws_lambda.package import reducer_files
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.xdist_group("lambda")]
 

@@ -18,15 +18,15 @@ from support.e2e.figures import measured
 from support.e2e.namespace import Namespace
 from support.e2e.series import Series
 
+from gradsharding._tools.plans.preview import preview
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.spec import parse_round
 from gradsharding.client import Store
 from gradsharding.errors import RoundFailed
+from gradsharding.errors.reason import Reason
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.encoding import chosen_encodings, describe
 from gradsharding.formats.safetensors import write_packed
-from gradsharding.reason import Reason
-from gradsharding.sdk.inspection.preview import preview
-from gradsharding.verification.verify import verify
 from gradsharding_reducer.encoding import BLOCK
 from gradsharding_reducer.quantization import quantize
 

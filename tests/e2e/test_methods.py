@@ -11,7 +11,7 @@ from support.e2e.waiting import wait_for
 from support.round_kit import median, trimmed_mean
 from support.soak_cases import soak_except
 
-from gradsharding.verification.verify import verify
+from gradsharding._tools.verification.verify import verify
 from gradsharding_reducer.methods import METHODS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.xdist_group("methods")]

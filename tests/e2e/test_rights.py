@@ -18,7 +18,7 @@ from support.e2e.release import Release
 from support.e2e.series import Series
 from support.e2e.waiting import wait_for
 
-from gradsharding.platforms.knative.service import LAST_USED
+from gradsharding._coordinator.platforms.knative.service import LAST_USED
 
 pytestmark = [
     pytest.mark.cluster,

@@ -5,8 +5,8 @@ import safetensors.numpy
 from support.e2e.waiting import wait_for
 from support.member_scenario import MODEL, PATIENCE, POINTER, START
 
+from gradsharding._shared.documents.evaluation import read_record
 from gradsharding.client import Federation
-from gradsharding.documents.evaluation import read_record
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.xdist_group("members")]
 

@@ -11,8 +11,8 @@ from support.e2e.figures import measured
 from support.e2e.series import Series
 from support.e2e.waiting import wait_for
 
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.pointer import SeriesState
-from gradsharding.verification.verify import verify
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400), pytest.mark.xdist_group("series")]
 

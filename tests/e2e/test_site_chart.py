@@ -22,8 +22,8 @@ from support.secure_kit import SERIES_ID, identity_of
 from support.tls_minio import TlsMinio
 
 from gradsharding import sdk
+from gradsharding._shared.documents.invitation import Invitation
 from gradsharding.api.series import parse_series
-from gradsharding.documents.invitation import Invitation
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 

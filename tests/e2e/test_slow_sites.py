@@ -6,7 +6,7 @@ import pytest
 from support.member_scenario import MODEL, POINTER
 from support.slow_site_scenario import CHANGES, LAST, SlowSiteScenario
 
-from gradsharding.documents.evaluation import read_record
+from gradsharding._shared.documents.evaluation import read_record
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600), pytest.mark.xdist_group("slow-sites")]
 

@@ -21,9 +21,9 @@ from support.e2e.series import Series
 from support.e2e.waiting import wait_for
 from support.round_kit import mean
 
+from gradsharding._tools.demo import training
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.pointer import SeriesState
-from gradsharding.demo import training
-from gradsharding.verification.verify import verify
 
 pytestmark = [pytest.mark.cluster, pytest.mark.soak, pytest.mark.timeout(600)]
 

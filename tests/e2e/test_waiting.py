@@ -18,7 +18,7 @@ from support.e2e.series import Series
 from support.e2e.waiting import wait_for
 from support.member_scenario import MODEL, START, Site, series_spec
 
-from gradsharding.documents.invitation import read_urls
+from gradsharding._shared.documents.invitation import read_urls
 from gradsharding.kube.runtime.work_queue import QueueLimits
 
 pytestmark = [pytest.mark.cluster, pytest.mark.soak, pytest.mark.xdist_group("waiting")]

@@ -12,15 +12,15 @@ from urllib.parse import quote, urlsplit
 import numpy as np
 from fuzz.mutators import unpack_file
 
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout, locate
+from gradsharding._shared.documents.invitation import AccessDocument, Invitation, parse_access
+from gradsharding._shared.documents.urls import UrlSet
+from gradsharding._shared.store.wire import xml
 from gradsharding.api.pointer import MAX_BYTES, Pointer
-from gradsharding.documents.invitation import AccessDocument, Invitation, parse_access
-from gradsharding.documents.urls import UrlSet
 from gradsharding.errors import UpdateError
 from gradsharding.formats import safetensors
 from gradsharding.formats.header import IN_FILES
 from gradsharding.formats.metadata import patch
-from gradsharding.planning.inputs.layout import TensorLayout, locate
-from gradsharding.store.wire import xml
 from gradsharding_reducer.task import CONTENTS, DTYPES, stored_bytes
 
 MAX_MESSAGE = 2000

@@ -12,10 +12,10 @@ from functools import cache
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from support.secure_kit import make_roster, signed
 
+from gradsharding._shared.secure.phases import Phase, ProtocolError
+from gradsharding._shared.secure.roster import Roster
+from gradsharding._shared.secure.transcript import SEALED_BYTES, Transcript
 from gradsharding.errors import ResourceError
-from gradsharding.secure.phases import Phase, ProtocolError
-from gradsharding.secure.roster import Roster
-from gradsharding.secure.transcript import SEALED_BYTES, Transcript
 
 ROSTER = make_roster(["a", "b", "c", "d", "e"], threshold=3)
 

@@ -15,9 +15,9 @@ from compatibility.replay_store import element, md5
 from fuzz.mutators import pack_file
 from support.update_files import update
 
+from gradsharding._shared.documents.invitation import AccessDocument, Invitation, Revocation
+from gradsharding._shared.documents.urls import UrlSet
 from gradsharding.api.pointer import Pointer, SeriesState, Validation
-from gradsharding.documents.invitation import AccessDocument, Invitation, Revocation
-from gradsharding.documents.urls import UrlSet
 from gradsharding.formats import FRONT_BYTES
 from gradsharding.formats.header import IN_FILES, IN_MEMORY
 from gradsharding.formats.metadata import patch

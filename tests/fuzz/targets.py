@@ -13,9 +13,11 @@ from typing import NamedTuple
 
 from fuzz import invariants, mutators, secure_round, seeds
 
+from gradsharding._shared.documents.invitation import Invitation, parse_access
+from gradsharding._shared.documents.urls import UrlSet
+from gradsharding._shared.secure.phases import ProtocolError
+from gradsharding._shared.store.wire import xml
 from gradsharding.api.pointer import Pointer
-from gradsharding.documents.invitation import Invitation, parse_access
-from gradsharding.documents.urls import UrlSet
 from gradsharding.errors import ResourceError, UpdateError
 from gradsharding.formats import HEADER_LIMIT, npy, safetensors
 from gradsharding.formats.checkpoint import parse_index
@@ -23,8 +25,6 @@ from gradsharding.formats.metadata import encoding, patch
 from gradsharding.formats.metadata.content import marked_content
 from gradsharding.formats.metadata.num_examples import read_num_examples
 from gradsharding.formats.model_config import marked_meaning
-from gradsharding.secure.phases import ProtocolError
-from gradsharding.store.wire import xml
 from gradsharding_reducer.task import ContractError, ReduceResult, ReduceTask
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -112,7 +112,9 @@ MARKS = [
     f"{FORMATS}/{name}.py"
     for name in ("json_text", "metadata/content", "model_config", "metadata/num_examples")
 ]
-INVITATIONS = [f"operator/gradsharding/documents/{name}.py" for name in ("invitation", "urls")]
+INVITATIONS = [
+    f"operator/gradsharding/_shared/documents/{name}.py" for name in ("invitation", "urls")
+]
 
 TARGETS = {
     "safetensors": Target(
@@ -167,7 +169,7 @@ TARGETS = {
         xml.MalformedResponse,
         seeds.s3_responses,
         mutators.Mutator.xml,
-        ["operator/gradsharding/store/wire/xml.py"],
+        ["operator/gradsharding/_shared/store/wire/xml.py"],
     ),
     "task": Target(
         [
@@ -191,7 +193,7 @@ TARGETS = {
         ResourceError,
         seeds.url_files,
         mutators.Mutator.json,
-        ["operator/gradsharding/documents/urls.py"],
+        ["operator/gradsharding/_shared/documents/urls.py"],
     ),
     "invitation": Target(
         [Parser(partial(Invitation.from_json, where="input"), invariants.invitation)],
@@ -212,7 +214,7 @@ TARGETS = {
         ResourceError,
         secure_round.rosters,
         mutators.Mutator.json,
-        ["operator/gradsharding/secure/roster.py", f"{REDUCER}/document.py"],
+        ["operator/gradsharding/_shared/secure/roster.py", f"{REDUCER}/document.py"],
     ),
     "transcript": Target(
         [
@@ -223,6 +225,6 @@ TARGETS = {
         ProtocolError,
         secure_round.objects,
         mutators.Mutator.json,
-        [f"operator/gradsharding/secure/{name}.py" for name in ("transcript", "shamir")],
+        [f"operator/gradsharding/_shared/secure/{name}.py" for name in ("transcript", "shamir")],
     ),
 }

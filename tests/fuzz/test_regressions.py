@@ -8,12 +8,12 @@ from compatibility.replay_store import element
 from fuzz import seeds
 from support.update_files import safetensors_file, update
 
+from gradsharding._shared.documents.urls import UrlSet
+from gradsharding._shared.store.wire import xml
 from gradsharding.api.pointer import Pointer
-from gradsharding.documents.urls import UrlSet
 from gradsharding.errors import ResourceError, UpdateError
 from gradsharding.formats import safetensors
 from gradsharding.formats.checkpoint import parse_index
-from gradsharding.store.wire import xml
 from gradsharding_reducer.task import ContractError, ReduceResult, ReduceTask
 
 PIECE = "-00001-of-00002.safetensors"

@@ -12,7 +12,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from ceph.packages import SetupError, output, private_apt
 
-from gradsharding.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded import EmbeddedStore
 
 TRAEFIK = "traefik=3.7"
 # With its own process IDs, the kernel ends all that the run has started, however the run ends.

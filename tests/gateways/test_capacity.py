@@ -10,8 +10,8 @@ from http.client import HTTPSConnection
 from support.gateways.process import PATIENCE_SECONDS
 from support.gateways.servers import PORT, Nginx
 
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
 UPLOADS = 400
 HALF = bytes(16 << 10)

@@ -13,11 +13,11 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import OUTPUT, PREFIX, manifest
 from support.wiring import wiring_of
 
+from gradsharding._coordinator.platforms.base import FunctionFailed
 from gradsharding.cli import main
 from gradsharding.cli.app import app
 from gradsharding.cli.wiring import Wiring
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.platforms.base import FunctionFailed
 
 
 def paths():

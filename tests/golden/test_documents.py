@@ -9,7 +9,7 @@ from golden.showing import shown
 from support.inline_platform import InlinePlatform
 from support.round_kit import OUTPUT, make_round, run, spec
 
-from gradsharding.platforms.base import FunctionFailed
+from gradsharding._coordinator.platforms.base import FunctionFailed
 
 SCRATCH = f"{OUTPUT}.round/uid-1/"
 

@@ -8,15 +8,20 @@ import pytest
 from support.round_kit import spec
 from support.sweeps import soak
 
+from gradsharding._coordinator.execution.task_builder import clip, overlapping
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import Participant
+from gradsharding._coordinator.planning.planner import (
+    PlanRequest,
+    first_plan,
+    next_plan,
+    shard_count,
+)
+from gradsharding._coordinator.planning.sizing import memory, refusal
+from gradsharding._coordinator.planning.sizing.pace import sure_rate
+from gradsharding._coordinator.planning.sizing.task_size import MAX_TASK_BYTES
 from gradsharding.api.platforms import KNATIVE, LAMBDA, declared
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.task_builder import clip, overlapping
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import Participant
-from gradsharding.planning.planner import PlanRequest, first_plan, next_plan, shard_count
-from gradsharding.planning.sizing import memory, refusal
-from gradsharding.planning.sizing.pace import sure_rate
-from gradsharding.planning.sizing.task_size import MAX_TASK_BYTES
 from gradsharding_reducer.task import Extent
 
 ADVICE = re.compile(r"spec\.function\.(\w+)(?: is \d+: set it)? to (\d+) or more")

@@ -7,12 +7,12 @@ from functools import partial
 from simulation.rounds import SimulatedDriver, observed
 from simulation.runner import AGAIN, Runner
 
+from gradsharding._coordinator.rounds.results import unusable_updates
+from gradsharding._coordinator.rounds.state.step import Intent
+from gradsharding._coordinator.series.actions import rounds_to_delete
+from gradsharding._coordinator.series.edits import members_of
+from gradsharding._coordinator.series.stepping.step import DeleteRound, StartRound
 from gradsharding.kube.invitations.secret import Copy
-from gradsharding.rounds.results import unusable_updates
-from gradsharding.rounds.state.step import Intent
-from gradsharding.series.actions import rounds_to_delete
-from gradsharding.series.edits import members_of
-from gradsharding.series.stepping.step import DeleteRound, StartRound
 
 
 class Cluster:

@@ -12,18 +12,18 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from simulation.threads import simulated_threading
 
-from gradsharding import parallel
+from gradsharding._coordinator.execution.dispatcher import Dispatcher
+from gradsharding._coordinator.execution.update_urls import UpdateUrls
+from gradsharding._coordinator.rounds.collecting import Collection
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._shared import parallel
+from gradsharding._shared.store.wire.connections import Connections
+from gradsharding._shared.store.wire.outages import Watch
+from gradsharding._site.federation.access import renewal
+from gradsharding._site.transport.connection.waiting import PollSchedule
+from gradsharding._site.transport.objects import receiving
 from gradsharding.api.spec import parse_round
-from gradsharding.client.connection.waiting import PollSchedule
-from gradsharding.client.objects import receiving
-from gradsharding.client.series.access import renewal
-from gradsharding.execution.dispatcher import Dispatcher
-from gradsharding.execution.update_urls import UpdateUrls
-from gradsharding.rounds.collecting import Collection
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.store.wire.connections import Connections
-from gradsharding.store.wire.outages import Watch
 
 THREADED_MODULES = (
     "threads",
@@ -92,7 +92,7 @@ def deterministic(scheduler, network, folder):
         patch.setattr(ThreadPoolExecutor, "map", lambda _pool, work, items: map(work, items))
         patch.setattr(renewal, "_keep_renewing", _nothing)  # every poll renews too
         patch.setattr(Watch, "start", _nothing)
-        patch.setattr("gradsharding.client.series.status_sender.threading", WITHOUT_THREADS)
+        patch.setattr("gradsharding._site.federation.status_sender.threading", WITHOUT_THREADS)
         patch.setattr(Connections, "send", staticmethod(network.send))
         patch.setattr("gradsharding.api.series.parse_round", parse_once)
         yield
@@ -121,10 +121,16 @@ def scheduled_threads(world):
         _rebind_clocks(patch, RoundOptions, Dispatcher, UpdateUrls, PollSchedule)
         patch.setattr(Round, "reconcile", attended(Round.reconcile))
         patch.setattr(Collection, "peek", attended(Collection.peek))
-        patch.setattr("gradsharding.sdk.rounds.preflight", _nothing)  # it races real threads
-        patch.setattr("gradsharding.sdk.series.SeriesSession", lambda *_, **__: runner().session)
-        patch.setattr("gradsharding.sdk.series_loop.SeriesStepper", lambda *_, **__: runner())
-        patch.setattr("gradsharding.sdk.series_loop.POLL_SECONDS", FILE_POLL_SECONDS)
+        patch.setattr(
+            "gradsharding._tools.running.rounds.preflight", _nothing
+        )  # it races real threads
+        patch.setattr(
+            "gradsharding._tools.running.series.SeriesSession", lambda *_, **__: runner().session
+        )
+        patch.setattr(
+            "gradsharding._tools.running.series_loop.SeriesStepper", lambda *_, **__: runner()
+        )
+        patch.setattr("gradsharding._tools.running.series_loop.POLL_SECONDS", FILE_POLL_SECONDS)
         try:
             yield
         finally:
@@ -160,9 +166,11 @@ def _rebind_clocks(patch, *classes):
 def small_parts():
     """Make invited sites send even a tiny update in a few parts. The store must allow that."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("gradsharding.members.grants._PARTS_FROM_BYTES", 0)
-        patch.setattr("gradsharding.members.grants._PARALLEL_FROM_BYTES", 0)
-        patch.setattr("gradsharding.members.issuing.part_layout", lambda *_sizes: (128, 8))
+        patch.setattr("gradsharding._coordinator.members.grants._PARTS_FROM_BYTES", 0)
+        patch.setattr("gradsharding._coordinator.members.grants._PARALLEL_FROM_BYTES", 0)
+        patch.setattr(
+            "gradsharding._coordinator.members.issuing.part_layout", lambda *_sizes: (128, 8)
+        )
         yield
 
 

@@ -14,8 +14,8 @@ from simulation.scheduler import require
 from support.lost_records import finished, out_of_time, record_body
 from support.memory_content import md5
 
-from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
+from gradsharding._coordinator.planning.sizing.memory import Sizing
+from gradsharding._coordinator.planning.sizing.tuning import DEFAULT, Tuning
 
 MIN_PART = 8
 LOSERS = (finished, out_of_time, out_of_time)

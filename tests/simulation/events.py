@@ -17,7 +17,7 @@ from simulation.features import (
 from simulation.ledger import SUMMARY
 from simulation.world import MAIN, RIVAL
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 def raise_rounds(world, random):

@@ -9,9 +9,9 @@ from simulation.rounds import REDUCER_SECONDS
 from support.inline_platform import InlinePlatform
 from support.scripted_server import Reply
 
+from gradsharding._coordinator.platforms.base import FunctionFailed, StoreFailed
 from gradsharding.errors import RoundFailed
-from gradsharding.platforms.base import FunctionFailed, StoreFailed
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import ReducerFailure, StoreFailure
 from gradsharding_reducer.network.s3_client import RetryPolicy

@@ -13,7 +13,7 @@ from simulation.oracle import wrong_models
 from simulation.scheduler import require
 
 from gradsharding.api.pointer import SeriesState
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 RIVAL_SECONDS = 140
 """A minute to notice another runner's round, its longest deadline, and a minute of silence."""

@@ -10,14 +10,14 @@ from simulation.sites import Site
 from simulation.threads import Thread
 from support.secure_kit import identity_of
 
+from gradsharding._site.joining.errors import TrainerCrashed
+from gradsharding._site.joining.events import Notice, Problem
+from gradsharding._site.joining.finished_update import FinishedUpdate
+from gradsharding._site.joining.loop import JoinLoop
+from gradsharding._site.joining.options import JoinOptions
+from gradsharding._site.joining.trainer import NoUpdate
+from gradsharding._site.joining.workspace import Workspace
 from gradsharding.errors import MemberRemoved, StoreError
-from gradsharding.joining.errors import TrainerCrashed
-from gradsharding.joining.events import Notice, Problem
-from gradsharding.joining.finished_update import FinishedUpdate
-from gradsharding.joining.loop import JoinLoop
-from gradsharding.joining.options import JoinOptions
-from gradsharding.joining.trainer import NoUpdate
-from gradsharding.joining.workspace import Workspace
 
 POLL_SECONDS = 4.0
 """Rarer than the default, to save CPU time."""

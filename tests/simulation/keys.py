@@ -1,7 +1,7 @@
 """The store keys that the runners use, and the two ways in which an administrator changes them."""
 
+from gradsharding._shared.store.credentials import Credentials
 from gradsharding.errors import StoreRefused
-from gradsharding.store.credentials import Credentials
 
 
 class KeysRejected(StoreRefused):

@@ -5,10 +5,10 @@ from functools import partial
 from simulation.rounds import SimulatedDriver, observed
 from simulation.runner import AGAIN, Runner
 
-from gradsharding.reason import Reason
-from gradsharding.series.edits import members_of
-from gradsharding.series.round_cleanup import RoundCleanup
-from gradsharding.series.stepping.step import DeleteRound, StartRound
+from gradsharding._coordinator.series.edits import members_of
+from gradsharding._coordinator.series.round_cleanup import RoundCleanup
+from gradsharding._coordinator.series.stepping.step import DeleteRound, StartRound
+from gradsharding.errors.reason import Reason
 
 
 class LocalRunner(Runner):

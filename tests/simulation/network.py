@@ -8,10 +8,10 @@ from simulation.outages import RESPONSES, SITES, Fault
 from support.memory_front import Front
 from urllib3 import HTTPHeaderDict
 
+from gradsharding._shared.store import Completion
+from gradsharding._shared.store.wire.connections import NoResponse, TimedOut
+from gradsharding._shared.store.wire.response import Response
 from gradsharding.errors import StoreUnreachable
-from gradsharding.store import Completion
-from gradsharding.store.wire.connections import NoResponse, TimedOut
-from gradsharding.store.wire.response import Response
 
 PART = re.compile(r"<PartNumber>(\d+)</PartNumber><ETag>&quot;(\w+)&quot;</ETag>")
 REFUSALS = {

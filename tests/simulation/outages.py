@@ -6,7 +6,7 @@ from enum import Enum
 
 from simulation.features import BUCKET
 
-from gradsharding.store.wire.error_mapping import rejection_error, unreachable_error
+from gradsharding._shared.store.wire.error_mapping import rejection_error, unreachable_error
 
 RUNNERS = "runners"
 SITES = "sites"

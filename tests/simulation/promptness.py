@@ -11,7 +11,7 @@ from simulation.samples import within
 from simulation.scheduler import require
 
 from gradsharding.api.pointer import SeriesState
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 PROMPT_SECONDS = 7.0
 """Two peeks, the reducer and a late status take up to 6 s. The shortest deadline is 8 s."""

@@ -14,16 +14,16 @@ from simulation.functions import Functions
 from simulation.runner import Runner
 from simulation.threads import Event, EventLoop, Thread
 
+from gradsharding._coordinator.rounds.state.step import Intent
+from gradsharding._coordinator.rounds.state.timing import Cadence
+from gradsharding._coordinator.series.edits import awaits_silent_in, members_of
+from gradsharding._coordinator.series.stepping.step import StartRound
+from gradsharding._tools.running.series import SeriesCallbacks, execute_series
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.errors import StoreError
 from gradsharding.kube.runtime.driver_factory import DriverFactory, RoundIdentity
 from gradsharding.kube.runtime.secrets import RotatingKeys
 from gradsharding.kube.runtime.timing import OperatorTiming
-from gradsharding.rounds.state.step import Intent
-from gradsharding.rounds.state.timing import Cadence
-from gradsharding.sdk.series import SeriesCallbacks, execute_series
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.series.edits import awaits_silent_in, members_of
-from gradsharding.series.stepping.step import StartRound
 
 STATUS_LAG_SECONDS = 0.2
 

@@ -10,7 +10,7 @@ from simulation.ledger import OUTPUT, POINTER, model_key, round_of
 from simulation.ranking import evaluated_score
 from simulation.scheduler import require
 
-from gradsharding.documents.status_notice import STATUS_SUFFIX
+from gradsharding._shared.documents.status_notice import STATUS_SUFFIX
 
 UPDATE = re.compile(r"\d+/updates/(\w+\.safetensors|\.secure/.+)")
 

@@ -6,16 +6,16 @@ from math import inf
 
 from simulation.scheduler import require
 
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.state.custom_faults import missing_file
+from gradsharding._coordinator.rounds.state.rejections import RoundRejections
+from gradsharding._coordinator.rounds.state.step import Calls, GivenUp, Intent, RoundPhase
+from gradsharding._coordinator.rounds.wait_policy import TRIAL
+from gradsharding._coordinator.series.progress import RoundEnd
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.reason import Reason
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.rounds.state.custom_faults import missing_file
-from gradsharding.rounds.state.rejections import RoundRejections
-from gradsharding.rounds.state.step import Calls, GivenUp, Intent, RoundPhase
-from gradsharding.rounds.wait_policy import TRIAL
-from gradsharding.series.progress import RoundEnd
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
 from gradsharding_reducer.network.s3_client import RetryPolicy

@@ -8,11 +8,11 @@ from simulation.invariants import Outset, check_step
 from simulation.keys import KeysRejected
 from simulation.scheduler import Process
 
+from gradsharding._coordinator.series.pointer.writer import PointerWriter
+from gradsharding._coordinator.series.session import SeriesBlocked, SeriesSession
+from gradsharding._coordinator.series.stepping.position import SeriesPosition
+from gradsharding._coordinator.series.stepping.step import Decision, SeriesStepper, StartRound
 from gradsharding.errors import StoreUnreachable
-from gradsharding.series.pointer.writer import PointerWriter
-from gradsharding.series.session import SeriesBlocked, SeriesSession
-from gradsharding.series.stepping.position import SeriesPosition
-from gradsharding.series.stepping.step import Decision, SeriesStepper, StartRound
 
 RETRY_SECONDS = 1.0
 BLOCKED_SECONDS = 10.0

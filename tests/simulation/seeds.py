@@ -12,8 +12,8 @@ from simulation.scheduler import RESTART_SECONDS, Process, Violation, require
 from simulation.themes import THEMES
 from simulation.world import RIVAL, simulated
 
-from gradsharding.reason import Reason
-from gradsharding.series.history_limits import HistoryLimits
+from gradsharding._coordinator.series.history_limits import HistoryLimits
+from gradsharding.errors.reason import Reason
 
 DECISIVE_REQUESTS = (r"list \d+/updates/", r"complete_upload", r"put_over latest\.json")
 """Requests take no time, so an event would hardly ever meet one of these by chance."""

@@ -9,10 +9,10 @@ from simulation.features import BUCKET, weight_of
 from simulation.ledger import POINTER, Training
 from simulation.scheduler import Process, require
 
+from gradsharding._site.federation.errors import TooLate
+from gradsharding._site.transport.connection.waiting import JOIN_POLL_SECONDS
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import Federation, Store
-from gradsharding.client.connection.waiting import JOIN_POLL_SECONDS
-from gradsharding.client.errors import TooLate
 from gradsharding.errors import MemberRemoved, StoreError
 
 POLL_SECONDS = 10.0

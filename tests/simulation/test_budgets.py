@@ -12,11 +12,11 @@ from simulation.sites import PollingSite
 from simulation.world import MAIN, RUNNERS, simulated
 from support.large_model import enlarge
 
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._tools.plans.waiting_cost import waiting_cost
 from gradsharding.errors import MemberRemoved
-from gradsharding.platforms.aws_lambda.prices import PRICES
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.sdk.inspection.waiting_cost import waiting_cost
+from gradsharding.errors.reason import Reason
 
 HOUR = 3600
 MONTH = 30 * 24 * HOUR

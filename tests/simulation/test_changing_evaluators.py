@@ -6,8 +6,8 @@ import pytest
 from simulation.features import members
 from simulation.ledger import model_key
 
-from gradsharding.reason import Reason
-from gradsharding.series.history_limits import HistoryLimits
+from gradsharding._coordinator.series.history_limits import HistoryLimits
+from gradsharding.errors.reason import Reason
 
 EVALUATION = {"deadlineSeconds": 500}
 

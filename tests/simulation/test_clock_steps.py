@@ -2,7 +2,7 @@
 
 from simulation.outages import FUNCTIONS, Fault
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 HOUR = 3600
 

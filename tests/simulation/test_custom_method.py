@@ -4,9 +4,9 @@ import pytest
 from simulation.features import members
 from support.custom_rounds import write_method
 
+from gradsharding._tools.custom_methods.method_file import declare
 from gradsharding.api.pointer import SeriesState
-from gradsharding.custom_methods.method_file import declare
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.custom.declaration import FILE_VARIABLE
 
 DECAYING = """

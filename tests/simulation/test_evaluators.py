@@ -8,11 +8,11 @@ from simulation.ledger import POINTER, model_key
 from simulation.world import MAIN
 from support.invitation_secrets import with_secrets
 
+from gradsharding._coordinator.series.history_limits import HistoryLimits
+from gradsharding._coordinator.series.ranking.best import UNSCORED_WINDOW
 from gradsharding.client import Federation
 from gradsharding.errors import ResourceError, UpdateError
-from gradsharding.reason import Reason
-from gradsharding.series.history_limits import HistoryLimits
-from gradsharding.series.ranking.best import UNSCORED_WINDOW
+from gradsharding.errors.reason import Reason
 
 
 @pytest.fixture

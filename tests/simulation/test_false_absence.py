@@ -9,8 +9,8 @@ from simulation.features import members, secure
 from simulation.ledger import POINTER
 from simulation.scheduler import Violation
 
-from gradsharding.reason import Reason
-from gradsharding.store.wire.response import Response
+from gradsharding._shared.store.wire.response import Response
+from gradsharding.errors.reason import Reason
 
 pytestmark = pytest.mark.parametrize("start_real", ["run"], indirect=True)
 

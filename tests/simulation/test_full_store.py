@@ -3,7 +3,7 @@
 import pytest
 from simulation.outages import Fault
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 @pytest.mark.parametrize("kind", ["updates", "rounds"])

@@ -7,7 +7,7 @@ from simulation.features import members, secure
 from simulation.joining_site import JoiningSite
 from simulation.ledger import model_key
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 def records(world):

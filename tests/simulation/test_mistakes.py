@@ -4,7 +4,7 @@ import pytest
 from simulation.features import DEADLINE_SECONDS, MOMENTUM, members, secure
 from simulation.ledger import model_key
 
-from gradsharding.reason import Reason, WarningCode
+from gradsharding.errors.reason import Reason, WarningCode
 
 MISTAKES = (WarningCode.PROTECTION_REMOVED, WarningCode.ROUNDS_FAILING)
 CLIPPED = {"clipping": {"maxNorm": 1e6}}

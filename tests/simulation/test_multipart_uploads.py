@@ -4,7 +4,7 @@ import pytest
 from simulation.determinism import small_parts
 from simulation.features import BUCKET, DEADLINE_SECONDS, members
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 @pytest.fixture

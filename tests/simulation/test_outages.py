@@ -6,7 +6,7 @@ from simulation.outages import EVERYONE, FUNCTIONS, SITES, Fault
 from simulation.scheduler import Violation
 from simulation.world import MAIN, RIVAL
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 OUTAGE_SECONDS = 1.7 * LONG_DEADLINE_SECONDS
 SECURE = secure("abc") | {"min_count": 3}

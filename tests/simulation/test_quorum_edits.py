@@ -4,7 +4,7 @@ import pytest
 from simulation.features import members, secure
 from simulation.outages import SITES, Fault
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 def count_updates(world, number):

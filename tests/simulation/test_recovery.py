@@ -7,9 +7,9 @@ from simulation.features import DEADLINE_SECONDS, MOMENTUM, members
 from simulation.ledger import model_key
 from simulation.world import MAIN, RIVAL
 
+from gradsharding._coordinator.series.session import RIVAL_GRACE_SECONDS
 from gradsharding.api.pointer import SeriesState
-from gradsharding.reason import Reason
-from gradsharding.series.session import RIVAL_GRACE_SECONDS
+from gradsharding.errors.reason import Reason
 
 only_run = pytest.mark.parametrize("start", ["run"], indirect=True)
 only_operator = pytest.mark.parametrize("start", ["operator"], indirect=True)

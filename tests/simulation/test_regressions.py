@@ -8,9 +8,9 @@ from simulation.features import DEADLINE_SECONDS, MOMENTUM, members, series_spec
 from simulation.ledger import EVALUATIONS, model_key
 from simulation.world import MAIN, RIVAL, simulated
 
+from gradsharding._coordinator.series.history_limits import HistoryLimits
 from gradsharding.api.pointer import SeriesState
-from gradsharding.reason import Reason
-from gradsharding.series.history_limits import HistoryLimits
+from gradsharding.errors.reason import Reason
 
 KEEP_TWO = {"rounds": 2}
 

@@ -4,9 +4,9 @@ import pytest
 from simulation.ledger import model_key
 from simulation.world import MAIN
 
+from gradsharding._coordinator.series.housekeeping.retention import MARKER_SUFFIX
 from gradsharding.errors import StoreUnreachable
-from gradsharding.reason import Reason
-from gradsharding.series.housekeeping.retention import MARKER_SUFFIX
+from gradsharding.errors.reason import Reason
 
 
 def working_objects(world, number):

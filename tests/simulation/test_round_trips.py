@@ -11,8 +11,8 @@ from simulation.round_trips import counting
 from simulation.sites import PollingSite
 from simulation.world import RUNNERS, simulated
 
-from gradsharding.planning.estimates.cost import SERIES_WAVES
-from gradsharding.rounds.state.timing import Timing
+from gradsharding._coordinator.planning.estimates.cost import SERIES_WAVES
+from gradsharding._coordinator.rounds.state.timing import Timing
 
 ACCESS = {"invited": {"members": members("ab")}, "credentials": {}}
 

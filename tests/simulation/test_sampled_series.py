@@ -8,8 +8,8 @@ from simulation.ledger import POINTER
 from simulation.samples import draw_order
 from simulation.world import MAIN, RIVAL, WRITES
 
-from gradsharding.documents.evaluation import record_key
-from gradsharding.reason import Reason
+from gradsharding._shared.documents.evaluation import record_key
+from gradsharding.errors.reason import Reason
 
 NAMES = "abcdf"
 SAMPLED = {"members": members(NAMES), "sampling": {"count": 2}, "min_count": 2}

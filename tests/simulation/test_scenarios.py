@@ -5,7 +5,7 @@ from simulation.features import ADAM, DEADLINE_SECONDS, MOMENTUM, members
 from simulation.ledger import POINTER, model_key
 
 from gradsharding.api.pointer import SeriesState
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 def sites_of(world, number):

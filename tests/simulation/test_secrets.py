@@ -5,7 +5,7 @@ from simulation.features import series_spec
 from simulation.world import RIVAL, simulated
 from support.invitation_secrets import with_secrets
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 only_operator = pytest.mark.parametrize("start", ["operator"], indirect=True)
 

@@ -4,7 +4,7 @@ import pytest
 from simulation.features import LONG_DEADLINE_SECONDS, secure
 from simulation.outages import EVERYONE, Fault
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 @pytest.mark.soak

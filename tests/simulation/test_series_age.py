@@ -8,8 +8,8 @@ from support.memory_store import MemoryStore
 from support.old_series import BEST, OldSeries, valley_loss
 from support.stepped_series import update_key
 
-from gradsharding.series.ranking.evaluations import MAX_RUNNERS_UP
-from gradsharding.series.summary import summary_key
+from gradsharding._coordinator.series.ranking.evaluations import MAX_RUNNERS_UP
+from gradsharding._coordinator.series.summary import summary_key
 
 
 def requests_at(age, is_finished, features):

@@ -8,7 +8,7 @@ from simulation.features import members
 from simulation.ledger import POINTER
 from simulation.sites import Site
 
-from gradsharding.client.series.access.renewal import MAX_INTERVAL
+from gradsharding._site.federation.access.renewal import MAX_INTERVAL
 
 STAGES = {
     ".access/": "access document",

@@ -4,10 +4,10 @@ import pytest
 from simulation.features import ADAM, DEADLINE_SECONDS, members
 from simulation.ledger import model_key
 
-from gradsharding.documents.manifest import Manifest
-from gradsharding.reason import Reason
-from gradsharding.rounds.participation import client_outcomes
-from gradsharding.rounds.results import ended_manifest
+from gradsharding._coordinator.rounds.participation import client_outcomes
+from gradsharding._coordinator.rounds.results import ended_manifest
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding.errors.reason import Reason
 
 
 def contributors(world):

@@ -4,10 +4,10 @@ import pytest
 from simulation.features import DEADLINE_SECONDS, MOMENTUM, members
 from simulation.ledger import POINTER
 
-from gradsharding.reason import Reason, WarningCode
-from gradsharding.sdk.inspection.report import execute_report
-from gradsharding.sdk.session.round_choice import current_round
-from gradsharding.sdk.session.runtime import Runtime
+from gradsharding._tools.reports.report import execute_report
+from gradsharding._tools.session.round_choice import current_round
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding.errors.reason import Reason, WarningCode
 
 
 def is_training(world, number):

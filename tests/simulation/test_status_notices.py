@@ -5,15 +5,15 @@ from simulation.features import members, secure, unattended_spec
 from simulation.ledger import round_of
 from simulation.world import simulated
 
-from gradsharding.client.series.status_sender import QUIET_SECONDS
-from gradsharding.documents.status_notice import (
+from gradsharding._shared.documents.status_notice import (
     OPT_OUT_VARIABLE,
     STATE_OF_SIZE,
     STATUS_SUFFIX,
     SiteState,
     status_key,
 )
-from gradsharding.reason import Reason
+from gradsharding._site.federation.status_sender import QUIET_SECONDS
+from gradsharding.errors.reason import Reason
 
 SLOW = 2 * QUIET_SECONDS
 

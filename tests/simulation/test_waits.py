@@ -11,7 +11,7 @@ from simulation.features import (
 from simulation.outages import Fault
 from simulation.scheduler import Violation
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 LATE = {"members": members("abc"), "lateUpdates": {"maxStaleness": 2}}
 SECURE = secure("abc") | {"min_count": 3}

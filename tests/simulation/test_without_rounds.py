@@ -6,7 +6,7 @@ import pytest
 from simulation.features import members
 from simulation.ledger import model_key
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 from simulation.scheduler import Crash, require
 
-from gradsharding.threads import in_thread
+from gradsharding._shared.threads import in_thread
 
 BLOCKED_SECONDS = 120
 """Real time. A move only takes this long if it needs a real lock that a waiting thread holds."""

@@ -21,7 +21,7 @@ from simulation.scheduler import require
 from simulation.seeds import result_of
 from simulation.world import REAL_RUNNERS, simulated
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 SECURE_SERIES = (
     secure("abc") | {"min_count": 3},

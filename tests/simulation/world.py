@@ -44,12 +44,12 @@ from simulation.stalls import Stalls
 from simulation.uploads import Uploads
 from support.memory_store import MemoryStore
 
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._coordinator.series.history_limits import DEFAULT_LIMITS
+from gradsharding._coordinator.series.restart_record import with_restarts
 from gradsharding.api.pointer import Pointer, SeriesState
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.series.access import MemberServices
-from gradsharding.series.history_limits import DEFAULT_LIMITS
-from gradsharding.series.restart_record import with_restarts
+from gradsharding.errors.reason import Reason
 
 RUNNERS = {"run": LocalRunner, "operator": Operator}
 REAL_RUNNERS = {"run": RealRun, "operator": RealOperator}

@@ -8,19 +8,17 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import Clock, make_round, manifest, run
 from support.stepped_series import initial_tensors, model_key, update_key
 
+from gradsharding._coordinator.members.keeper import AccessKeeper
+from gradsharding._coordinator.rounds.views import ANYONE, view_key
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._coordinator.series.pointer.desired import Announcement
+from gradsharding._coordinator.series.session import SeriesSession
+from gradsharding._coordinator.series.stepping.position import finished
+from gradsharding._coordinator.series.stepping.step import SeriesStepper
+from gradsharding._shared.documents.invitation import parse_access
 from gradsharding.api.pointer import Model, Pointer, SeriesState
 from gradsharding.api.series import parse_series
-from gradsharding.documents.invitation import parse_access
 from gradsharding.formats.metadata.metrics import METRICS
-from gradsharding.members.keeper import (
-    AccessKeeper,
-)
-from gradsharding.rounds.views import ANYONE, view_key
-from gradsharding.series.access import MemberServices
-from gradsharding.series.pointer.desired import Announcement
-from gradsharding.series.session import SeriesSession
-from gradsharding.series.stepping.position import finished
-from gradsharding.series.stepping.step import SeriesStepper
 
 COLLECTING, AGGREGATING, FINISHED, FAILED = SeriesState
 POINTER, HOUR, BOTH = "latest.json", 3600, ("north", "south")

@@ -5,9 +5,9 @@ import json
 import numpy as np
 import safetensors.numpy
 
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import Federation
-from gradsharding.verification.verify import verify
 
 CLIENTS = 2
 ROUNDS = 2

@@ -8,8 +8,8 @@ from support.member_series import with_members
 from support.round_kit import output_tensors
 from support.small_updates import weights
 
+from gradsharding._coordinator.rounds.results import committed_manifest
 from gradsharding.api.series import parse_series
-from gradsharding.rounds.results import committed_manifest
 
 MEMBERS = "north", "south", "west"
 ROUNDS = 8

@@ -2,12 +2,12 @@
 
 from types import SimpleNamespace
 
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.wire.connections import Connections
-from gradsharding.trials.folder import TrialFolder
-from gradsharding.trials.folder_store import open_folder_store
-from gradsharding.trials.job import BUCKET
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.wire.connections import Connections
+from gradsharding._tools.trials.folder import TrialFolder
+from gradsharding._tools.trials.folder_store import open_folder_store
+from gradsharding._tools.trials.job import BUCKET
 
 
 def opened_folder(path, endpoint=None):

@@ -9,8 +9,8 @@ from harness.generating.server import serving
 from harness.generating.store import GeneratingStore
 from harness.generating.workload import Workload
 
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
 __all__ = ["Workload", "generating_bucket"]
 

@@ -15,10 +15,10 @@ from pathlib import Path
 from support import hostile_documents
 from support.memory_store import MemoryStore
 
-from gradsharding.allocator import release_large_blocks
-from gradsharding.rounds.collection import header_worker
-from gradsharding.rounds.collection.collect import Collector, UpdateRules
-from gradsharding.rounds.collection.expected_model import ExpectedModel
+from gradsharding._coordinator.rounds.collection import header_worker
+from gradsharding._coordinator.rounds.collection.collect import Collector, UpdateRules
+from gradsharding._coordinator.rounds.collection.expected_model import ExpectedModel
+from gradsharding._shared.allocator import release_large_blocks
 
 
 @cache

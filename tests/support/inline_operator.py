@@ -7,12 +7,12 @@ import sys
 
 from support.inline_platform import InlinePlatform
 
-from gradsharding.allocator import release_large_blocks
+from gradsharding._shared.allocator import release_large_blocks
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.kube.logs import configure
 from gradsharding.kube.main import run
 from gradsharding.kube.runtime.settings import read_settings
 from gradsharding.kube.wiring import RETRY_POLICY, OperatorWiring
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 endpoint = sys.argv[1]
 

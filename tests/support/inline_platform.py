@@ -10,8 +10,8 @@ import mmap
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 
+from gradsharding._coordinator.platforms.base import FunctionSpec
 from gradsharding.api.platforms import Capabilities
-from gradsharding.platforms.base import FunctionSpec
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
 from gradsharding_reducer.network.s3_client import RetryPolicy

@@ -2,7 +2,7 @@
 
 import base64
 
-from gradsharding.documents.invitation import Invitation
+from gradsharding._shared.documents.invitation import Invitation
 
 TYPE = "gradsharding.dev/invitation"
 KEY = "invitation.json"

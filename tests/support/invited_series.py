@@ -8,10 +8,10 @@ from weakref import WeakSet
 
 from support.stepped_series import CONFIG, POINTER, SteppedSeries, model_key, update_key
 
+from gradsharding._shared.documents.invitation import AccessDocument, Revocation
+from gradsharding._shared.documents.urls import ObjectLocation, Read, UpdateUrls
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.client import Federation, Invitation, UrlSet
-from gradsharding.documents.invitation import AccessDocument, Revocation
-from gradsharding.documents.urls import ObjectLocation, Read, UpdateUrls
 
 LIFETIME = 1000
 

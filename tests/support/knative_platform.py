@@ -12,13 +12,11 @@ from kubernetes.aio.client import (
     ApiException,
 )
 
-from gradsharding.platforms.base import (
-    FunctionSpec,
-)
-from gradsharding.platforms.knative.functions import KnativeFunctions
-from gradsharding.platforms.knative.platform import KnativePlatform
-from gradsharding.platforms.knative.service import PodSettings
-from gradsharding.platforms.knative.timing import KnativeTiming
+from gradsharding._coordinator.platforms.base import FunctionSpec
+from gradsharding._coordinator.platforms.knative.functions import KnativeFunctions
+from gradsharding._coordinator.platforms.knative.platform import KnativePlatform
+from gradsharding._coordinator.platforms.knative.service import PodSettings
+from gradsharding._coordinator.platforms.knative.timing import KnativeTiming
 from gradsharding_reducer.task import (
     UPDATE,
     Extent,

@@ -28,8 +28,8 @@ import pytest
 from support.ports import reserve_ports
 from support.servers import HttpServer
 
-from gradsharding.platforms.aws_lambda.package import HANDLER
-from gradsharding.platforms.local.cgroups import owners, remove
+from gradsharding._coordinator.platforms.aws_lambda.package import HANDLER
+from gradsharding._coordinator.platforms.local.cgroups import owners, remove
 
 START_SECONDS = 30.0
 DYING_SECONDS = 5

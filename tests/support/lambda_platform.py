@@ -8,9 +8,7 @@ import pytest
 from support.ports import reserve_ports
 from support.servers import HttpServer
 
-from gradsharding.platforms.base import (
-    FunctionSpec,
-)
+from gradsharding._coordinator.platforms.base import FunctionSpec
 from gradsharding_reducer.task import (
     Extent,
     Header,

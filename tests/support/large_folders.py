@@ -16,9 +16,9 @@ from support.memory_store import MemoryStore
 from support.real_models import INDEX, data_bytes, file_start, kimi_k2
 from support.round_kit import PREFIX, spec
 
-from gradsharding.allocator import release_large_blocks
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.propose import propose
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._shared.allocator import release_large_blocks
 
 FILE_GB = (5, 34, 50, *range(6, 30))
 

@@ -12,12 +12,12 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import SMALL
 from support.series_kit import POINTER, pointer
 
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.sdk.series import SeriesCallbacks, execute_series
-from gradsharding.sdk.session.progress import ProgressReporter
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.sdk.session.series_file import SETTLE_SECONDS, SeriesFile
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._tools.running.series import SeriesCallbacks, execute_series
+from gradsharding._tools.session.progress import ProgressReporter
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.session.series_file import SETTLE_SECONDS, SeriesFile
 
 PATIENCE = 60
 _QUICK = Timing(shortest=0.05, quickest=0.02, longest=0.05, ask_again=0.001)

@@ -14,12 +14,17 @@ import numpy as np
 import safetensors.numpy
 from support.memory_content import md5
 
-from gradsharding.documents.evaluation import Evaluation, ModelEvaluations, ModelId, record_key
-from gradsharding.documents.keys import MANIFEST_SUFFIX, SERIES_SUFFIX
-from gradsharding.documents.site_values import SITES_SUFFIX, site_values_json
+from gradsharding._coordinator.series.housekeeping.retention import MARKER_SUFFIX
+from gradsharding._coordinator.series.records import RoundRecord, immutable_fields, settings_of
+from gradsharding._shared.documents.evaluation import (
+    Evaluation,
+    ModelEvaluations,
+    ModelId,
+    record_key,
+)
+from gradsharding._shared.documents.keys import MANIFEST_SUFFIX, SERIES_SUFFIX
+from gradsharding._shared.documents.site_values import SITES_SUFFIX, site_values_json
 from gradsharding.formats.metadata.metrics import METRICS
-from gradsharding.series.housekeeping.retention import MARKER_SUFFIX
-from gradsharding.series.records import RoundRecord, immutable_fields, settings_of
 
 TENSORS = {"bias": np.full(8, 10, np.float32)}
 EXAMPLES = 10

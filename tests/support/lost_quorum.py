@@ -1,7 +1,7 @@
 """Imitate a distributed MinIO, which never heals an upload that one of its servers has missed."""
 
-from gradsharding.store import Completion
-from gradsharding.store.wire.error_mapping import NoWriteQuorum
+from gradsharding._shared.store import Completion
+from gradsharding._shared.store.wire.error_mapping import NoWriteQuorum
 
 
 class LostQuorum:

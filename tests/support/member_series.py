@@ -5,9 +5,9 @@ import json
 from support.round_kit import keys_under
 from support.series_kit import POINTER, pointer, series
 
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._shared.documents.evaluation import Evaluation, ModelId, evaluation_key
 from gradsharding.api.series import parse_series
-from gradsharding.documents.evaluation import Evaluation, ModelId, evaluation_key
-from gradsharding.series.access import MemberServices
 
 UPDATES = {"bucket": "federation", "prefix": "digits/{round}/updates/", "minCount": 2}
 

@@ -22,11 +22,11 @@ from support.memory_content import Content, Stored, Upload, md5
 from support.memory_front import Front, Server
 from support.scripted_server import Reply
 
+from gradsharding._shared.store import Completion, ObjectInfo
+from gradsharding._shared.store.bucket import too_many
+from gradsharding._shared.store.credentials import Credentials
+from gradsharding._shared.store.wire.error_mapping import TOO_MANY_HEADERS
 from gradsharding.errors import ObjectGone, StoreRefused
-from gradsharding.store import Completion, ObjectInfo
-from gradsharding.store.bucket import too_many
-from gradsharding.store.credentials import Credentials
-from gradsharding.store.wire.error_mapping import TOO_MANY_HEADERS
 
 Hook = Callable[[str, str], None]
 """Called with the operation ("put_new", "http PUT part") and the key (for "delete" all keys, joined

@@ -3,7 +3,7 @@
 from support.access_world import World, series
 from support.long_history import write_history
 
-from gradsharding.series.stepping.step import DeleteRound, SeriesStepper, StartRound
+from gradsharding._coordinator.series.stepping.step import DeleteRound, SeriesStepper, StartRound
 
 BEST = 30
 """The round whose model has the lowest ``valley_loss``."""

@@ -16,17 +16,17 @@ from support.kubernetes_mock import LIMIT, NAMESPACE, ROUNDS, Cluster
 from support.memory_store import MemoryStore
 from support.round_kit import OUTPUT, assert_mean, document, keys_under, manifest, tensors, upload
 
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.knative.service import PodSettings
+from gradsharding._coordinator.rounds.state.output import read_output
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._shared.store.checks.shielding import Shielding
 from gradsharding.kube import main
 from gradsharding.kube.handlers import NextPass
 from gradsharding.kube.rounds.status import is_terminal
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.wiring import OperatorWiring, wire
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.knative.service import PodSettings
-from gradsharding.rounds.state.output import read_output
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.store.checks.shielding import Shielding
 from gradsharding_reducer.invocation.cancellation import Cancellation
 
 MIN_PART = 4096

@@ -71,7 +71,7 @@ def _is_ours(namespace):
     if name == "__main__":  # some of our files are run by their path
         return "gradsharding" in namespace.get("__file__", "")
     if (
-        name == "gradsharding.joining.command.process_job"
+        name == "gradsharding._site.joining.command.process_job"
     ):  # it calls Windows itself: see `make windows`
         return False
     return name.startswith("gradsharding")

@@ -1,6 +1,6 @@
 """Search a whole history for outliers, as a report does."""
 
-from gradsharding.sdk.inspection.outliers import OutlierSearch
+from gradsharding._tools.reports.outliers import OutlierSearch
 
 
 def find_outliers(rounds):

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from support.inline_platform import InlinePlatform
 
-from gradsharding.planning.sizing.memory import MIB, Sizing
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.base import DiskFailed
+from gradsharding._coordinator.planning.sizing.memory import MIB, Sizing
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.base import DiskFailed
 
 IN_FILES = Tuning(sizing=Sizing(200 * MIB, 65536, 2, has_parts_in_files=True))
 """Parts of this size would not fit in 128 MiB. A small model still needs only 1 MiB of disk."""

@@ -1,8 +1,8 @@
 """Apply a patch that is already on disk."""
 
-from gradsharding.model_files.filesystem import replacing
-from gradsharding.model_files.growing import GrowingFile
-from gradsharding.model_files.patching import apply_patch
+from gradsharding._site.model_files.filesystem import replacing
+from gradsharding._site.model_files.growing import GrowingFile
+from gradsharding._site.model_files.patching import apply_patch
 
 
 def rebuild(base, patch, target, spare=None):

@@ -8,7 +8,7 @@ import safetensors.numpy
 from support.encoded_updates import encoded_update
 from support.round_kit import OUTPUT, PREFIX, document, keys_under, spec
 
-from gradsharding.rounds.state.output import read_output
+from gradsharding._coordinator.rounds.state.output import read_output
 from gradsharding_reducer.methods import METHODS
 
 BASE = "models/0.safetensors"

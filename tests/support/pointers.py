@@ -1,8 +1,8 @@
 """Publish any state of a series, without running the rounds that lead to it."""
 
-from gradsharding.series.pointer.contents import ContentsReader
-from gradsharding.series.pointer.desired import Announcement, desired_pointer
-from gradsharding.series.pointer.writer import PointerWriter
+from gradsharding._coordinator.series.pointer.contents import ContentsReader
+from gradsharding._coordinator.series.pointer.desired import Announcement, desired_pointer
+from gradsharding._coordinator.series.pointer.writer import PointerWriter
 
 
 def write_pointer(

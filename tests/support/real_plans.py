@@ -9,12 +9,11 @@ from pathlib import Path
 from support.memory_store import MemoryStore
 from support.round_kit import OUTPUT, spec
 
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.formats.metadata.encoding import chosen_encodings
-from gradsharding.planning.equal_parts import part_sizes
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import Participant, UpdateObject
-from gradsharding.planning.outputs.base_model import (
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.planning.equal_parts import part_sizes
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import Participant, UpdateObject
+from gradsharding._coordinator.planning.outputs.base_model import (
     BaseModelPlan,
     PatchOutput,
     PinnedInput,
@@ -22,9 +21,10 @@ from gradsharding.planning.outputs.base_model import (
     keeps_residual,
     state_layout,
 )
-from gradsharding.planning.planner import PlanRequest, expected, first_plan
-from gradsharding.planning.sizing.tuning import DEFAULT
-from gradsharding.rounds.state.keys import Keys
+from gradsharding._coordinator.planning.planner import PlanRequest, expected, first_plan
+from gradsharding._coordinator.planning.sizing.tuning import DEFAULT
+from gradsharding._coordinator.rounds.state.keys import Keys
+from gradsharding.formats.metadata.encoding import chosen_encodings
 from gradsharding_reducer.task import (
     DELTAS,
     METHODS,

@@ -7,11 +7,11 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import SMALL, SOON, keys_under
 from support.series_kit import series
 
+from gradsharding._coordinator.series.session import SeriesSession
+from gradsharding._shared.documents.keys import SERIES_SUFFIX
+from gradsharding._tools.running.rounds import run_on_platform
+from gradsharding._tools.running.series_loop import SeriesRun
 from gradsharding.api.series import parse_series
-from gradsharding.documents.keys import SERIES_SUFFIX
-from gradsharding.sdk.rounds import run_on_platform
-from gradsharding.sdk.series_loop import SeriesRun
-from gradsharding.series.session import SeriesSession
 
 STRICT = {"aggregation": {"method": "FedAdam", "invalidUpdatePolicy": "Fail"}}
 FROM_SECOND = {"firstRound": 3, "initialModel": {"key": "digits/2/model.safetensors"}}

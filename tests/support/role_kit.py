@@ -7,8 +7,8 @@ import safetensors.numpy
 from support.inline_platform import InlinePlatform
 from support.round_kit import make_round, run, spec, upload
 
-from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.planning.sizing.memory import Sizing
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
 from gradsharding_reducer.methods import built_in
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
 from gradsharding_reducer.reduce import reduce

@@ -7,16 +7,16 @@ from dataclasses import asdict, replace
 import numpy as np
 import safetensors.numpy
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.execution.retries import Pauses
+from gradsharding._coordinator.planning.sizing.memory import Sizing
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._coordinator.rounds.wait_policy import SINGLE_ROUND, WaitPolicy
+from gradsharding._tools.verification import reference
 from gradsharding.api.spec import parse_round
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.execution.retries import Pauses
-from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.rounds.wait_policy import SINGLE_ROUND, WaitPolicy
-from gradsharding.verification import reference
 
 OUTPUT = "round/model.safetensors"
 PREFIX = "round/updates/"

@@ -14,7 +14,7 @@ from support.earlier_release import ROOT, export
 from support.environment import without_aws
 from support.member_scenario import MODEL, PATIENCE, POINTER
 
-from gradsharding.documents.evaluation import read_record
+from gradsharding._shared.documents.evaluation import read_record
 
 _SITE = """
 import json, sys

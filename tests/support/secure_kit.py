@@ -9,11 +9,11 @@ import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from support.masks import add_streams
 
-from gradsharding.secure.identity import Identity
-from gradsharding.secure.phases import Phase
-from gradsharding.secure.roster import Roster, RosterMember, default_threshold
-from gradsharding.secure.site import SiteRound
-from gradsharding.secure.transcript import Transcript
+from gradsharding._shared.secure.identity import Identity
+from gradsharding._shared.secure.phases import Phase
+from gradsharding._shared.secure.roster import Roster, RosterMember, default_threshold
+from gradsharding._shared.secure.site import SiteRound
+from gradsharding._shared.secure.transcript import Transcript
 
 SERIES_ID = "0123456789abcdef0123456789abcdef"
 CONTEXT = "c0" * 32

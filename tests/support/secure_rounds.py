@@ -12,13 +12,13 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import NO_PAUSES, PREFIX, Clock, make_round, output_tensors
 from support.secure_kit import MemoryRound
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.rounds.state.step import Intent
+from gradsharding._shared.secure.phases import Phase, message_key, published_key
+from gradsharding._site.model_files.compressing import DeltaRules
+from gradsharding._site.model_files.masking import Scale, pair_tensors, write_masked
 from gradsharding.api.secure import SecureRound
-from gradsharding.execution.driver import RoundDriver
 from gradsharding.formats.metadata.masked import MASKED
-from gradsharding.model_files.compressing import DeltaRules
-from gradsharding.model_files.masking import Scale, pair_tensors, write_masked
-from gradsharding.rounds.state.step import Intent
-from gradsharding.secure.phases import Phase, message_key, published_key
 
 BASE = "models/0.safetensors"
 PHASES = list(Phase)

@@ -14,14 +14,14 @@ import safetensors.numpy
 from support.masks import add_streams
 from support.secure_kit import identity_of, make_roster
 
+from gradsharding._shared.documents.evaluation import evaluation_key
+from gradsharding._shared.documents.invitation import AccessDocument
+from gradsharding._shared.documents.urls import ObjectLocation, Read, UpdateUrls
+from gradsharding._shared.secure.phases import Phase, message_key, published_key
+from gradsharding._shared.secure.transcript import Transcript
 from gradsharding.api.pointer import Model, Pointer, SeriesState, Validation
 from gradsharding.client import Federation, Invitation, UrlSet
-from gradsharding.documents.evaluation import evaluation_key
-from gradsharding.documents.invitation import AccessDocument
-from gradsharding.documents.urls import ObjectLocation, Read, UpdateUrls
 from gradsharding.formats.metadata.masked import MASKED
-from gradsharding.secure.phases import Phase, message_key, published_key
-from gradsharding.secure.transcript import Transcript
 
 POINTER = "latest.json"
 BASE = {"frozen": np.full(6, 2, np.float32), "w": np.arange(6, dtype=np.float32)}

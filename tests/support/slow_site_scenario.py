@@ -15,7 +15,7 @@ from support.e2e.operator_process import CLI
 from support.e2e.waiting import wait_for
 from support.member_scenario import MODEL, PATIENCE, PATTERN, POINTER, START, STEPS, Site
 
-from gradsharding.documents.evaluation import evaluation_prefix, read_record
+from gradsharding._shared.documents.evaluation import evaluation_prefix, read_record
 
 CHANGES = {
     "lateUpdates": {"maxStaleness": 2, "exponent": 1},

@@ -5,10 +5,10 @@ from dataclasses import replace
 from support.invited_series import InvitedSeries
 from support.stepped_series import HOUR, POINTER, update_key
 
+from gradsharding._shared.documents.evaluation import Evaluation, evaluation_key, evaluation_prefix
+from gradsharding._shared.documents.invitation import parse_access
+from gradsharding._shared.documents.urls import UpdateUrls
 from gradsharding.api.series import parse_series
-from gradsharding.documents.evaluation import Evaluation, evaluation_key, evaluation_prefix
-from gradsharding.documents.invitation import parse_access
-from gradsharding.documents.urls import UpdateUrls
 
 MAX_STALENESS = 2
 

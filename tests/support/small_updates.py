@@ -4,8 +4,8 @@ import numpy as np
 import safetensors.numpy
 from support.round_kit import PREFIX, make_round, output_tensors, run, spec
 
+from gradsharding._coordinator.rounds.collection.collect import Collector
 from gradsharding.formats.metadata.content import CONTENT
-from gradsharding.rounds.collection.collect import Collector
 
 
 def weights(value, content=None, metadata=None, **tensors):

@@ -11,10 +11,10 @@ from support.inline_platform import InlinePlatform
 from support.pointers import write_pointer
 from support.round_kit import Clock, make_round, manifest, run
 
+from gradsharding._shared.documents.urls import ConfigUrl, ObjectLocation, Read, UpdateUrls
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.client import Federation, UrlSet, load
-from gradsharding.documents.urls import ConfigUrl, ObjectLocation, Read, UpdateUrls
 
 POINTER, CONFIG, ROUNDS, SHAPE = "latest.json", "config.json", 12, (128, 256)
 HOUR = timedelta(hours=1)

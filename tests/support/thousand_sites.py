@@ -10,15 +10,15 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
+from gradsharding._coordinator.execution.functions import function_spec, with_disk
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.api.spec import parse_round
-from gradsharding.execution.functions import function_spec, with_disk
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.rounds.state.step import Calls
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 TOKEN = "t" * 1200
 ONE_PART_SECONDS = 1.0

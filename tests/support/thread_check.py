@@ -31,7 +31,7 @@ def stop_idle_monitors():
 
     They would end by themselves, but only after a tick, or a minute after an outage.
     """
-    outages = sys.modules.get("gradsharding.store.wire.outages")
+    outages = sys.modules.get("gradsharding._shared.store.wire.outages")
     if outages is None:
         return
     with outages._lock:

@@ -8,9 +8,9 @@ import numpy as np
 import safetensors.numpy
 from support.strict_s3 import Profile
 
+from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
+from gradsharding._shared.transfer_sizes import MAX_PUT_BYTES
 from gradsharding.client import UrlAccess, upload
-from gradsharding.members.issuing import Issuer, UrlRequest
-from gradsharding.transfer_sizes import MAX_PUT_BYTES
 
 
 class Client:

@@ -7,7 +7,7 @@ from support.member_series import UPDATES, members
 from support.round_kit import tensors
 from support.series_kit import POINTER, series
 
-from gradsharding.documents.evaluation import (
+from gradsharding._shared.documents.evaluation import (
     Evaluation,
     ModelEvaluations,
     ModelId,

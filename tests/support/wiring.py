@@ -1,8 +1,8 @@
 """Inject a test's bucket and platform into commands."""
 
-from gradsharding.planning.sizing.tuning import DEFAULT
-from gradsharding.rounds.state.timing import DEFAULT_TIMING
-from gradsharding.sdk.session import connections
+from gradsharding._coordinator.planning.sizing.tuning import DEFAULT
+from gradsharding._coordinator.rounds.state.timing import DEFAULT_TIMING
+from gradsharding._tools.session import connections
 
 
 def wiring_of(bucket, local_platform, tuning=DEFAULT, timing=DEFAULT_TIMING):

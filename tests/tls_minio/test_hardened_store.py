@@ -12,10 +12,10 @@ from minio.versioningconfig import VersioningConfig
 from support.authority import Authority
 from support.gated_study import MIB
 
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.client import RetryPolicy
 from gradsharding.errors import StoreUnreachable
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 pytestmark = pytest.mark.timeout(900)
 

@@ -17,15 +17,15 @@ from support.e2e.waiting import wait_for
 from support.member_scenario import MODEL, POINTER, series_spec
 from support.secure_kit import SERIES_ID, identity_of
 
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._shared.documents.evaluation import Evaluation, evaluation_key, evaluation_prefix
+from gradsharding._site.transport.sources.model_folder import config_metadata
+from gradsharding._tools.running.series import SeriesCallbacks, execute_series
+from gradsharding._tools.session.progress import ProgressReporter
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import parse_series
-from gradsharding.client.sources.model_folder import config_metadata
-from gradsharding.documents.evaluation import Evaluation, evaluation_key, evaluation_prefix
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.sdk.series import SeriesCallbacks, execute_series
-from gradsharding.sdk.session.progress import ProgressReporter
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.series.access import MemberServices
 
 PATIENCE = 300
 """Seconds after which a test gives up. Only a failure uses them."""

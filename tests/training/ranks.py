@@ -25,9 +25,9 @@ from training import regression
 from training.cpu_fsdp import complete_cpu_backend
 from training.regression import Counter, Learner, make_model
 
+from gradsharding._site.training.ranks import join_ranks
 from gradsharding.errors import GradsShardingError, UpdateError
 from gradsharding.training import Site
-from gradsharding.training.ranks import join_ranks
 
 PATIENCE = 600
 

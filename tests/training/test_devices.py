@@ -11,10 +11,10 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from training.regression import EXAMPLES, distance, generator, randomized
 
+from gradsharding._site.pytorch.sharded import gathered_rows
+from gradsharding._site.training.ranks import transfer_device
 from gradsharding.torch import load_aggregate, save_update
-from gradsharding.torch._sharded import gathered_rows
 from gradsharding.training import Site
-from gradsharding.training.ranks import transfer_device
 
 WIDTH = 65
 """Large enough for a weight to be quantized."""

@@ -23,7 +23,7 @@ from training.regression import (
 )
 from training.torchrun import Torchrun
 
-from gradsharding.documents.status_notice import SiteState, status_key
+from gradsharding._shared.documents.status_notice import SiteState, status_key
 from gradsharding.training import Site
 
 SITES = ("north", "south")

@@ -3,10 +3,10 @@
 import pytest
 from training.regression import Counter
 
-from gradsharding.documents.site_failure import FAILURE_VARIABLE, Cause, read_failure
+from gradsharding._shared.documents.site_failure import FAILURE_VARIABLE, Cause, read_failure
+from gradsharding._site.training.ranks import _describe, _rebuild
 from gradsharding.errors import MemberRemoved
 from gradsharding.training import Site, federate
-from gradsharding.training.ranks import _describe, _rebuild
 
 
 @pytest.fixture

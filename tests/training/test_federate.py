@@ -28,9 +28,9 @@ from training.trainers import (
 )
 from transformers import EarlyStoppingCallback
 
+from gradsharding._site.training.trainer.callback import SeriesCallback
 from gradsharding.errors import SettingsError, UpdateError
 from gradsharding.training import Round, Site, federate
-from gradsharding.training.trainer.callback import SeriesCallback
 
 
 class Crash(Exception):

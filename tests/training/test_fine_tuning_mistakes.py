@@ -26,11 +26,11 @@ from transformers import (
 )
 from trl import SFTConfig, SFTTrainer
 
+from gradsharding._coordinator.rounds.collection.header_worker import IN_PLACE_BYTES
+from gradsharding._site.in_process.messages import tell
 from gradsharding.client import Federation
-from gradsharding.client.in_process.messages import tell
 from gradsharding.errors import UpdateError
 from gradsharding.formats.metadata.preparation import LABELS, labels_mark
-from gradsharding.rounds.collection.header_worker import IN_PLACE_BYTES
 from gradsharding.torch import load_aggregate, save_update
 from gradsharding.training import Site, federate
 

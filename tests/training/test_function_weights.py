@@ -4,16 +4,16 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from gradsharding.client.sources.conversion import names_before_conversion
-from gradsharding.errors import UpdateError
-from gradsharding.formats.selection import TensorPatterns
-from gradsharding.joining.weights import (
+from gradsharding._site.joining.weights import (
     as_arrays,
     in_order,
     split_ties,
     value_samples,
     write_weights,
 )
+from gradsharding._site.transport.sources.conversion import names_before_conversion
+from gradsharding.errors import UpdateError
+from gradsharding.formats.selection import TensorPatterns
 
 
 def test_state_dict_is_stored_exactly(tmp_path):

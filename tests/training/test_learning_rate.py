@@ -6,9 +6,9 @@ import pytest
 import torch
 from training.trainers import BeforeStep, logged, make_trainer
 
+from gradsharding._site.training.trainer.callback import SeriesCallback
 from gradsharding.errors import SettingsError
 from gradsharding.training import Round, federate
-from gradsharding.training.trainer.callback import SeriesCallback
 
 OWN_RATE = 0.01
 

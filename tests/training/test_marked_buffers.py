@@ -15,10 +15,10 @@ from torch.nn.utils import prune
 from training.live_series import PATIENCE, in_thread
 
 from gradsharding import sdk
+from gradsharding._site.federation.secure.identity_file import create_identity
+from gradsharding._tools.session.resources import read_series
 from gradsharding.cli import main
-from gradsharding.client.secure.identity_file import create_identity
 from gradsharding.formats.metadata.buffers import BUFFERS
-from gradsharding.sdk.session.resources import read_series
 from gradsharding.torch import save_update
 from gradsharding.training import Site, federate
 from gradsharding.trials import simulate

@@ -16,11 +16,11 @@ from training.trainers import SETTINGS, VOCABULARY, tiny_gpt2
 from trl import SFTConfig, SFTTrainer
 
 from gradsharding import sdk
-from gradsharding.client.sources.model_folder import config_metadata
+from gradsharding._site.training.trainer.texts import preparation_marks, size_of, vocabulary_mark
+from gradsharding._site.transport.sources.model_folder import config_metadata
 from gradsharding.errors import UpdateError
 from gradsharding.formats.metadata.preparation import LABELS
 from gradsharding.torch import save_update
-from gradsharding.training.trainer.texts import preparation_marks, size_of, vocabulary_mark
 
 __all__ = ["bucket", "store"]
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from training.regression import EXAMPLES, STEPS, Learner, distance, make_model
 
-from gradsharding.client.in_process.files import SiteFiles
+from gradsharding._site.in_process.files import SiteFiles
 from gradsharding.errors import ResourceError
 from gradsharding.training import Site
 

@@ -13,11 +13,11 @@ from training.regression import Counter, batch, distance, make_model, randomized
 from training.trainers import BeforeStep, make_trainer, tiny_gpt2
 from transformers.trainer_pt_utils import LayerWiseDummyOptimizer
 
-from gradsharding.client.in_process.offer import Offer
+from gradsharding._site.in_process.offer import Offer
+from gradsharding._site.training.ranks import Ranks
+from gradsharding._site.training.reset import CarriedState
 from gradsharding.errors import SettingsError
 from gradsharding.training import Site, federate
-from gradsharding.training.ranks import Ranks
-from gradsharding.training.reset import CarriedState
 
 LOCAL_NORM = {"tensors": {"exclude": ["1.*"]}}
 assert_equal = partial(torch.testing.assert_close, rtol=0, atol=0)

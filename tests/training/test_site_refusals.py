@@ -30,11 +30,11 @@ from transformers import (
 )
 from trl import SFTConfig, SFTTrainer
 
+from gradsharding._site.training.trainer.texts import size_of
 from gradsharding.errors import ModelWarning, SettingsError, UpdateError
 from gradsharding.formats.metadata import preparation
 from gradsharding.torch import load_aggregate, save_update
 from gradsharding.training import Site, federate
-from gradsharding.training.trainer.texts import size_of
 
 TINY = {
     "vocab_size": VOCABULARY,

@@ -16,9 +16,9 @@ from support.sweeps import soak
 from training.live_series import PATIENCE, in_thread
 from training.regression import Counter, count, distance
 
+from gradsharding._shared.documents.invitation import read_urls
+from gradsharding._site.in_process.files import SiteFiles
 from gradsharding.api.pointer import Pointer, Validation
-from gradsharding.client.in_process.files import SiteFiles
-from gradsharding.documents.invitation import read_urls
 from gradsharding.errors import SettingsError, StoreRefused, UpdateError
 from gradsharding.training import Site
 

@@ -6,9 +6,9 @@ import torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel
 from training.regression import Counter
 
+from gradsharding._site.training.setups import check_optimizer
 from gradsharding.errors import SettingsError
 from gradsharding.training import Site
-from gradsharding.training.setups import check_optimizer
 
 
 def test_deepspeed_is_rejected_by_name():

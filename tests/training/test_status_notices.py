@@ -7,7 +7,7 @@ import torch
 from training.regression import make_model
 from training.trainers import BeforeStep, make_trainer, tiny_gpt2
 
-from gradsharding.documents.status_notice import SiteState, status_key
+from gradsharding._shared.documents.status_notice import SiteState, status_key
 from gradsharding.errors import UpdateError
 from gradsharding.training import Site, federate
 

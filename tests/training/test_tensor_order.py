@@ -9,8 +9,8 @@ from safetensors.torch import load, load_file
 from training.live_series import PATIENCE, in_thread
 
 from gradsharding import sdk
+from gradsharding._site.joining.loading import load_function
 from gradsharding.cli import main
-from gradsharding.joining.loading import load_function
 from gradsharding.torch import save_update
 from gradsharding.trials import simulate
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsharding.trials.workers.packing import pack, unpack
+from gradsharding._tools.trials.workers.packing import pack, unpack
 
 torch = pytest.importorskip("torch")
 

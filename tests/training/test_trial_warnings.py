@@ -5,11 +5,11 @@ import sys
 
 from support.e2e.waiting import wait_for
 
-from gradsharding.trials.processes import Launch, LoggedProcess
+from gradsharding._tools.trials.processes import Launch, LoggedProcess
 
 SCRIPT = """
 import logging, sys
-from gradsharding.client.in_process.messages import report, tell
+from gradsharding._site.in_process.messages import report, tell
 
 report("progress")
 sys.stderr.write("\\r 50%|#####     |")

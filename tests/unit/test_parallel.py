@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
-from gradsharding.members.documents import concurrently
-from gradsharding.parallel import parallel_map, results_in_order
+from gradsharding._coordinator.members.documents import concurrently
+from gradsharding._shared.parallel import parallel_map, results_in_order
 
 PATIENCE = 30
 

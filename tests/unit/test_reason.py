@@ -2,7 +2,7 @@
 
 import json
 
-from gradsharding.reason import NO_REASON, Group, Reason, read_reason
+from gradsharding.errors.reason import NO_REASON, Group, Reason, read_reason
 
 
 def test_code_is_member_name_in_camel_case():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsharding.reason.rejection_code import RejectionCode, rejection_code
+from gradsharding.errors.reason.rejection_code import RejectionCode, rejection_code
 
 STORED = {
     "'west' is not in spec.members": RejectionCode.NOT_A_MEMBER,

@@ -3,7 +3,7 @@ import threading
 
 import pytest
 
-from gradsharding.threads import in_thread
+from gradsharding._shared.threads import in_thread
 
 
 def test_returns_value_or_raises():

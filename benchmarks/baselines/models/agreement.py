@@ -9,7 +9,7 @@ from dataclasses import astuple
 from math import log
 from typing import NamedTuple
 
-from gradsharding.platforms.aws_lambda.prices import PRICES, function_usd
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, function_usd
 
 from .systems import FITTED, Parameters, Prediction, levels, memory_mb, predict
 from .table import CLIENTS, MEASURED, MODEL_BYTES, TOO_LARGE, Row

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from math import ceil, isqrt
 from typing import TYPE_CHECKING, NamedTuple
 
-from gradsharding.planning.estimates.cost import straggling
-from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, function_usd
+from gradsharding._coordinator.planning.estimates.cost import straggling
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, RATES, function_usd
 
 from .table import CLIENTS, GRADSSHARDING, LAMBDA_FL, LIFL
 

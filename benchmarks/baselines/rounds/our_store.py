@@ -8,7 +8,7 @@ import signal
 from functools import partial
 from pathlib import Path
 
-from gradsharding.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded import EmbeddedStore
 
 if __name__ == "__main__":
     # Sync writes as `gradsharding store` does, unless --revision names a release that could not.

@@ -17,7 +17,7 @@ from harness.results import MEMORY_CAP, TIMING_MARKER, UPLOAD, Trial
 from harness.updates import TOLERANCE, download
 from suites.comparison.experiments import GARBAGE_BYTES
 
-from gradsharding.store.preflight import preflight
+from gradsharding._shared.store.preflight import preflight
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

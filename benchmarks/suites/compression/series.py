@@ -12,7 +12,7 @@ from harness.backend import BUCKET
 from harness.commands import Commands
 from harness.relay import relay
 
-from gradsharding.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded import EmbeddedStore
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from harness.layouts import Layout
     from harness.real_models import Header
 
-    from gradsharding.store.bucket import Bucket
+    from gradsharding._shared.store.bucket import Bucket
 
 UPDATES = "updates/"
 OUTPUT = "model/"

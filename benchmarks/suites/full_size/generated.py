@@ -36,13 +36,13 @@ from suites.many_series.phases import say
 from suites.many_series.workload import REGION, SECRET_NAME
 from suites.micro.recording import add_output_option, record, save
 
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
 if TYPE_CHECKING:
     from suites.many_series.release import Release
 
-    from gradsharding.store.bucket import Bucket
+    from gradsharding._shared.store.bucket import Bucket
 
 _SITES = 2
 _BUCKET = "generated"

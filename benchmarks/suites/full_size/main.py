@@ -29,7 +29,7 @@ from suites.many_series.phases import say
 from suites.many_series.workload import REGION, SECRET_NAME
 from suites.micro.recording import add_output_option, record, save
 
-from gradsharding.parallel import parallel_map
+from gradsharding._shared.parallel import parallel_map
 
 if TYPE_CHECKING:
     from suites.many_series.release import Release

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from suites.many_series.phases import say
 
-from gradsharding.documents.keys import MANIFEST_SUFFIX
+from gradsharding._shared.documents.keys import MANIFEST_SUFFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from suites.many_series.release import Release
 
-    from gradsharding.store.bucket import Bucket
+    from gradsharding._shared.store.bucket import Bucket
 
 FUNCTION = {"memoryMiB": 128, "maxConcurrency": 4}
 _POLL_SECONDS = 0.5

@@ -16,7 +16,7 @@ from suites.large.model import write_model
 from suites.large.usage import INTERVAL_SECONDS, anonymous_bytes, disk_bytes
 from suites.rounds.deployment import cpu_seconds
 
-from gradsharding.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded import EmbeddedStore
 
 ROUNDS = {"plain": 1, "Int8": 2, "secure": 1}
 """A site downloads the final model too. Only its second residual needs a second round."""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from suites.many_series import figures
 from suites.many_series.workload import MEMBERS
 
-from gradsharding.parallel import parallel_map
+from gradsharding._shared.parallel import parallel_map
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 from kubernetes import client, config
 from suites.many_series import figures, workload
 
+from gradsharding._shared.parallel import parallel_map
 from gradsharding.kube.runtime.api import GROUP, VERSION
-from gradsharding.parallel import parallel_map
 
 KIND_CONTEXT = "kind-gradsharding-test"
 _CHART = Path(__file__).parents[3] / "helm" / "gradsharding"

@@ -13,13 +13,13 @@ import urllib3
 from minio import Minio
 from suites.many_series import figures, workload
 
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._shared.documents.keys import MANIFEST_SUFFIX
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.update_key import update_key
 from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import parse_series
-from gradsharding.documents.keys import MANIFEST_SUFFIX
-from gradsharding.series.access import MemberServices
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.update_key import update_key
 
 if TYPE_CHECKING:
     from collections import Counter

@@ -18,8 +18,8 @@ import numpy as np
 from harness.arguments import parser_for, positive
 from suites.micro.recording import add_output_option, record, save
 
-from gradsharding.planning.sizing.request import SizingRequest
-from gradsharding.planning.sizing.sizes import choose
+from gradsharding._coordinator.planning.sizing.request import SizingRequest
+from gradsharding._coordinator.planning.sizing.sizes import choose
 from gradsharding_reducer import kernels
 from gradsharding_reducer.elements import of
 from gradsharding_reducer.findings import Findings

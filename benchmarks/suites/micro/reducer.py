@@ -20,7 +20,7 @@ from harness.reducer_runs import MIB, ReducerRunner
 from reporting.pages import render
 from suites.micro.recording import add_output_option, record, save
 
-from gradsharding.planning.sizing.memory import Sizing
+from gradsharding._coordinator.planning.sizing.memory import Sizing
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -31,7 +31,7 @@ from suites.options.evidence import discrepancies
 from suites.options.forking import results_of
 from suites.pytorch import torch_command
 
-from gradsharding.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded import EmbeddedStore
 
 if TYPE_CHECKING:
     from argparse import Namespace

@@ -12,8 +12,8 @@ import torch
 from suites.options.cells import SITES
 from suites.options.forking import FORK
 
+from gradsharding._site.training.pace import OVERLAP_SHARE
 from gradsharding.training import Site
-from gradsharding.training.pace import OVERLAP_SHARE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from harness.backend import BUCKET
 from suites.options.cells import METHODS, SITES
 
-from gradsharding.client.secure.identity_file import create_identity
+from gradsharding._site.federation.secure.identity_file import create_identity
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -26,17 +26,17 @@ from suites.options.forking import results_of
 from suites.options.pacing import MERGE_STEP, RUNNER, PacedSite, Positions
 from suites.options.resource import model_key, series_of
 
+from gradsharding._tools.running.series import SeriesCallbacks, execute_series
+from gradsharding._tools.session.progress import ProgressReporter
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.series import parse_series
 from gradsharding.sdk import invite, report_series
-from gradsharding.sdk.series import SeriesCallbacks, execute_series
-from gradsharding.sdk.session.progress import ProgressReporter
-from gradsharding.sdk.session.runtime import Runtime
 
 if TYPE_CHECKING:
     import numpy as np
     from suites.options.cells import Run
 
-    from gradsharding.store.embedded import EmbeddedStore
+    from gradsharding._shared.store.embedded import EmbeddedStore
 
 SITE_SETTINGS = {
     "hidden": mlp.HIDDEN,

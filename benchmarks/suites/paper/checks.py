@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from harness.updates import Workload
     from suites.paper.sample import SampledPlatform
 
-    from gradsharding.store.s3.s3_bucket import S3Bucket
+    from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
 _KINDS = {"model": OutputKind.MODEL, "patch": OutputKind.PATCH, "residual": OutputKind.STATE}
 _F32 = np.dtype("<f4")

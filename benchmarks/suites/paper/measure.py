@@ -23,10 +23,10 @@ from suites.comparison.runner import LAMBDA_BYTES_PER_SECOND
 from suites.paper.checks import check_round, check_sample
 from suites.paper.sample import SampledPlatform
 
-from gradsharding.platforms.local.pool import ReducerPool
-from gradsharding.sdk.inspection.preview import preview
-from gradsharding.sdk.rounds import run_on_platform
-from gradsharding.store.preflight import preflight
+from gradsharding._coordinator.platforms.local.pool import ReducerPool
+from gradsharding._shared.store.preflight import preflight
+from gradsharding._tools.plans.preview import preview
+from gradsharding._tools.running.rounds import run_on_platform
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

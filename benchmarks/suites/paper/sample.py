@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from harness.backend import LocalBackend
 
-    from gradsharding.platforms.local.pool import ReducerPool
+    from gradsharding._coordinator.platforms.local.pool import ReducerPool
     from gradsharding_reducer.task import OutputKind, ReduceResult, ReduceTask
 
 PLACEHOLDER_BYTES = 5 * MIB

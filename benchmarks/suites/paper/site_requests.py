@@ -19,8 +19,8 @@ from harness.updates import safetensors_header
 from suites.micro.recording import add_output_option, record, save
 from suites.paper.store import add_minio_option, find_minio, running
 
+from gradsharding._shared.transfer_sizes import PIECE_BYTES, part_size
 from gradsharding.client import Store, download, upload
-from gradsharding.transfer_sizes import PIECE_BYTES, part_size
 
 if TYPE_CHECKING:
     from harness.layouts import Layout

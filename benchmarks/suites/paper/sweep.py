@@ -19,7 +19,7 @@ from analysis.table_cells import (
 )
 from harness.results import read_json, write_json
 
-from gradsharding.planning.estimates.recommendation import TOLERANCE
+from gradsharding._coordinator.planning.estimates.recommendation import TOLERANCE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -15,23 +15,23 @@ from harness import layouts
 from harness.specs import TIMEOUT_SECONDS, round_spec
 from harness.updates import Workload, safetensors_header
 
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.planning.estimates.cost import TIMEOUT_MARGIN, Work, of_updates
+from gradsharding._coordinator.planning.sizing import memory
+from gradsharding._coordinator.planning.sizing.pace import BYTES_PER_SECOND
+from gradsharding._coordinator.planning.sizing.task_size import MAX_TASK_BYTES
+from gradsharding._coordinator.platforms.aws_lambda.platform import pack
+from gradsharding._coordinator.platforms.aws_lambda.prices import RATES, estimate
+from gradsharding._coordinator.rounds.collection import header_worker
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._coordinator.rounds.state.keys import Keys
+from gradsharding._shared.store import ObjectInfo
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.transfer_sizes import part_size
 from gradsharding.api.platforms import LAMBDA
 from gradsharding.api.spec import RoundSpec, cli_uid
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.planning.estimates.cost import TIMEOUT_MARGIN, Work, of_updates
-from gradsharding.planning.sizing import memory
-from gradsharding.planning.sizing.pace import BYTES_PER_SECOND
-from gradsharding.planning.sizing.task_size import MAX_TASK_BYTES
-from gradsharding.platforms.aws_lambda.platform import pack
-from gradsharding.platforms.aws_lambda.prices import RATES, estimate
-from gradsharding.rounds.collection import header_worker
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.propose import propose
-from gradsharding.rounds.state.keys import Keys
-from gradsharding.store import ObjectInfo
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.transfer_sizes import part_size
 from gradsharding_reducer.task import Outcome, ReduceResult
 from gradsharding_reducer.task.reduce_result import PartResult
 
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
     from harness.layouts import Layout
 
-    from gradsharding.planning.estimates.compare import Estimate
-    from gradsharding.planning.plan import Plan
+    from gradsharding._coordinator.planning.estimates.compare import Estimate
+    from gradsharding._coordinator.planning.plan import Plan
     from gradsharding_reducer.task import ReduceTask
 
 MIB, TIB = 1 << 20, 1 << 40

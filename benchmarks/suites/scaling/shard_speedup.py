@@ -32,9 +32,9 @@ from harness.specs import TIMEOUT_SECONDS, round_spec
 from harness.updates import Workload, verified_digest
 from suites.micro.recording import add_output_option, record, save
 
-from gradsharding.planning.sizing.memory import MIN_PART
-from gradsharding.platforms.local.pool import ReducerPool
-from gradsharding.sdk.rounds import run_on_platform
+from gradsharding._coordinator.planning.sizing.memory import MIN_PART
+from gradsharding._coordinator.platforms.local.pool import ReducerPool
+from gradsharding._tools.running.rounds import run_on_platform
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -9,9 +9,9 @@ import json
 import sys
 from typing import Any
 
+from gradsharding._tools.reports import outliers
+from gradsharding._tools.reports.evaluations import site_metric
 from gradsharding.sdk import Outlier, RoundSummary
-from gradsharding.sdk.inspection import outliers
-from gradsharding.sdk.inspection.evaluations import site_metric
 
 MODES = {"loss": "Min", "accuracy": "Max"}
 

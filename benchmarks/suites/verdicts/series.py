@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gradsharding.demo import training
-from gradsharding.demo.training import CLASSES, Examples, Schedule, Weights
+from gradsharding._tools.demo import training
+from gradsharding._tools.demo.training import CLASSES, Examples, Schedule, Weights
 
 ROUNDS = 14
 FAULT_ROUNDS = range(4, 11)

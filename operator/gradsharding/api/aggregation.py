@@ -16,7 +16,7 @@ from gradsharding.api.sections import (
 )
 from gradsharding.api.shares import min_participants
 from gradsharding.errors import ModelWarning, ResourceError
-from gradsharding.reason import WarningCode
+from gradsharding.errors.reason import WarningCode
 from gradsharding_reducer.methods import DEFAULT, METHODS
 from gradsharding_reducer.methods.base import AggregationMethod, Value
 from gradsharding_reducer.task import MAX_WEIGHT

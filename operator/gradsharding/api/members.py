@@ -5,12 +5,12 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
+from gradsharding._shared.secure.roster import MAX_WEIGHT, strip_pasted
 from gradsharding.api import validation as names
 from gradsharding.api.fields import Fields, describe_value
 from gradsharding.api.sections import quantization_of
 from gradsharding.errors import ModelWarning, ResourceError
-from gradsharding.reason import WarningCode
-from gradsharding.secure.roster import MAX_WEIGHT, strip_pasted
+from gradsharding.errors.reason import WarningCode
 
 MAX_MEMBERS = 1024
 MAX_SAMPLE = 256

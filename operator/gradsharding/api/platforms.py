@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from gradsharding.api.fields import not_among
 from gradsharding.errors import RoundFailed
-from gradsharding.reason import Group, Reason
+from gradsharding.errors.reason import Group, Reason
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from gradsharding.documents.keys import PATCH_SUFFIX
+from gradsharding._shared.documents.keys import PATCH_SUFFIX
 from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.encoding import QUANTIZATIONS, Quantization
 from gradsharding_reducer.methods import method_of

@@ -3,6 +3,13 @@
 from dataclasses import dataclass
 from typing import Any
 
+from gradsharding._shared.secure.roster import (
+    MAX_MEMBERS,
+    MIN_MEMBERS,
+    Roster,
+    RosterMember,
+    default_threshold,
+)
 from gradsharding.api import validation as names
 from gradsharding.api.aggregation import number_between
 from gradsharding.api.fields import Fields, join_or
@@ -10,13 +17,6 @@ from gradsharding.api.late_updates import AVERAGING_METHODS, ROUND_NUMBERS
 from gradsharding.api.members import Member, read_members
 from gradsharding.api.sections import AggregationSpec, UpdatesSpec
 from gradsharding.errors import ResourceError
-from gradsharding.secure.roster import (
-    MAX_MEMBERS,
-    MIN_MEMBERS,
-    Roster,
-    RosterMember,
-    default_threshold,
-)
 from gradsharding_reducer.methods import DEFAULT
 from gradsharding_reducer.task import DELTAS
 

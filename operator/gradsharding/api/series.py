@@ -11,6 +11,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from gradsharding._shared.documents.evaluation import evaluation_prefix
+from gradsharding._shared.secure.roster import Roster
 from gradsharding.api import validation as names
 from gradsharding.api.constraints import (
     INT1_DISTORTS_NORMS,
@@ -48,9 +50,7 @@ from gradsharding.api.spec import API_VERSION, RoundSpec, parse_round
 from gradsharding.api.spec import KIND as ROUND_KIND
 from gradsharding.api.trainer_settings import FIELD as TRAINER_SETTINGS
 from gradsharding.api.trainer_settings import NEEDS_MODEL_DIGEST, read_trainer_settings
-from gradsharding.documents.evaluation import evaluation_prefix
 from gradsharding.errors import ResourceError
-from gradsharding.secure.roster import Roster
 from gradsharding_reducer.methods import DEFAULT, METHODS
 from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.task import DELTAS, WEIGHTS, canonical_json

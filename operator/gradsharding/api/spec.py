@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cache
 from typing import Any
 
+from gradsharding._shared.documents.keys import INDEX_SUFFIX
 from gradsharding.api import validation as names
 from gradsharding.api.aggregation import MAX_PATTERNS, MAX_UPDATES, check_share, read_aggregation
 from gradsharding.api.constraints import (
@@ -54,7 +55,6 @@ from gradsharding.api.sections import (
 )
 from gradsharding.api.secure import FIELD as SECURE
 from gradsharding.api.secure import SecureRound, check_compatible, read_secure_round
-from gradsharding.documents.keys import INDEX_SUFFIX
 from gradsharding.errors import ResourceError
 from gradsharding_reducer.task import CONTENTS, MAX_WEIGHT, WEIGHTS, canonical_json
 

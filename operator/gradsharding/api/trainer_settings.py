@@ -8,10 +8,10 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from gradsharding.abbreviation import and_more
+from gradsharding._shared.abbreviation import and_more
 from gradsharding.api.fields import Fields, describe_value
 from gradsharding.errors import ModelWarning, ResourceError
-from gradsharding.reason import WarningCode
+from gradsharding.errors.reason import WarningCode
 
 FIELD = "trainerSettings"
 MAX_BYTES = 8 * 1024

@@ -7,8 +7,8 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
-from gradsharding.documents.keys import MODELS
-from gradsharding.secure import roster
+from gradsharding._shared.documents.keys import MODELS
+from gradsharding._shared.secure import roster
 
 
 class Rule(NamedTuple):

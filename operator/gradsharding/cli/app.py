@@ -34,7 +34,7 @@ from gradsharding.cli.ui.commands import Commands
 from gradsharding.cli.ui.outages import showing_outages
 from gradsharding.cli.wiring import Wiring
 from gradsharding.errors import GradsShardingError
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer import kernels
 
 app = Commands(

@@ -6,9 +6,9 @@ from typing import Any
 
 import typer
 
+from gradsharding._tools.trials.assignments import JSON_OPENINGS, parse_value
 from gradsharding.errors import ModelWarning
-from gradsharding.reason import WarningCode
-from gradsharding.trials.assignments import JSON_OPENINGS, parse_value
+from gradsharding.errors.reason import WarningCode
 
 _LIKELY_MISTAKES = {
     r".*[\s,;][\w.-]+\s*=.*": "repeat --setting for each name",

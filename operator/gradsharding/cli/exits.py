@@ -19,7 +19,7 @@ from gradsharding.errors import (
     TooManyObjects,
     UpdateError,
 )
-from gradsharding.reason import AnyReason, Reason
+from gradsharding.errors.reason import AnyReason, Reason
 
 # The base of all usage errors. Older Typer releases, which Flower requires, take it from Click or
 # from a private copy of Click, so no import works for all of them.
@@ -53,7 +53,7 @@ class Interrupted(BaseException):
 @contextmanager
 def usage_errors() -> Iterator[None]:
     """Report a UsageError of the SDK as a bad parameter, which refers to the command's help."""
-    from gradsharding.sdk.session.arguments import UsageError
+    from gradsharding._tools.session.arguments import UsageError
 
     try:
         yield

@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
+    from gradsharding._site.flower_apps.project import FlowerApp
     from gradsharding.api.series_template import SeriesTemplate
-    from gradsharding.flower_apps.project import FlowerApp
 
 Arguments = dict[str, list[str]]
 

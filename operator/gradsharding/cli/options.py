@@ -131,7 +131,7 @@ def parse_num_examples(text: str) -> int:
 
 
 def _parse_shard_size(text: str) -> int:
-    from gradsharding.client.objects.options import parse_shard_size
+    from gradsharding._site.transport.objects.options import parse_shard_size
 
     try:
         return parse_shard_size(text)
@@ -161,7 +161,7 @@ def bucket_and_key(target: str, name: str = "") -> tuple[str, str]:
 
 def existing_model(path: Path) -> Path:
     """Raise BadParameter unless the path exists, apart from any ``::KEY`` at its end."""
-    from gradsharding.client.sources.conversion import split_selection
+    from gradsharding._site.transport.sources.conversion import split_selection
 
     if not split_selection(path)[0].exists():
         raise typer.BadParameter(f"Path {str(path)!r} does not exist.")

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from gradsharding.abbreviation import format_rounds
+from gradsharding._coordinator.planning.inputs.metrics import format_metrics
+from gradsharding._shared.abbreviation import format_rounds
+from gradsharding._tools.running.series import SeriesCallbacks
+from gradsharding._tools.session.results import RoundResult, SeriesResult
 from gradsharding.api.series import ONLY_SCORES, SeriesSpec
 from gradsharding.cli.ui.display import display
 from gradsharding.cli.ui.terminal import print_error, print_json, print_message, print_table
 from gradsharding.errors import ModelWarning
-from gradsharding.planning.inputs.metrics import format_metrics
-from gradsharding.sdk.series import SeriesCallbacks
-from gradsharding.sdk.session.results import RoundResult, SeriesResult
 
 _REMEMBERED_WARNINGS = 256
 

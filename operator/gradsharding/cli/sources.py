@@ -5,10 +5,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from gradsharding._tools.session.resources import read_resource
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
-from gradsharding.sdk.session.resources import read_resource
-from gradsharding.sdk.session.runtime import Runtime
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,32 +10,32 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from gradsharding._coordinator.planning.sizing.tuning import DEFAULT, Tuning
+from gradsharding._coordinator.rounds.state.timing import DEFAULT_TIMING, Timing
 from gradsharding.cli.exits import usage_errors
 from gradsharding.cli.ui.terminal import print_error
 from gradsharding.errors import ModelWarning
-from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
-from gradsharding.rounds.state.timing import DEFAULT_TIMING, Timing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
-    from gradsharding.platforms.aws_lambda.package import Package, Target
-    from gradsharding.sdk.session.runtime import OpenBench, OpenBuckets, OpenPlatform, Runtime
-    from gradsharding.verification.verify import Verified
+    from gradsharding._coordinator.platforms.aws_lambda.package import Package, Target
+    from gradsharding._tools.session.runtime import OpenBench, OpenBuckets, OpenPlatform, Runtime
+    from gradsharding._tools.verification.verify import Verified
 
     Verify = Callable[..., Verified]
     Build = Callable[[Path, Target, Mapping[str, bytes]], Package]
 
 
 def _verify(*arguments: Any, **options: Any) -> Verified:
-    from gradsharding.verification.verify import verify
+    from gradsharding._tools.verification.verify import verify
 
     return verify(*arguments, **options)
 
 
 def _build(directory: Path, target: Target, methods: Mapping[str, bytes]) -> Package:
-    from gradsharding.platforms.aws_lambda.package import build
+    from gradsharding._coordinator.platforms.aws_lambda.package import build
 
     return build(directory, target, methods)
 
@@ -92,8 +92,8 @@ class Wiring:
         method: str | None = None,
     ) -> Iterator[Runtime]:
         """Yield the SDK runtime for a command, and report its UsageErrors as bad parameters."""
-        from gradsharding.sdk.session import connections
-        from gradsharding.sdk.session.runtime import Runtime
+        from gradsharding._tools.session import connections
+        from gradsharding._tools.session.runtime import Runtime
 
         with usage_errors(), _printing_resource_warnings():
             yield Runtime(

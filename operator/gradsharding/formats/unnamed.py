@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby
 
 from gradsharding.errors import ModelWarning
+from gradsharding.errors.reason import WarningCode
 from gradsharding.formats.header import quoted
-from gradsharding.reason import WarningCode
 
 LIST_POSITIONS = ", or list the statistics' positions in aggregation.buffers ([] if there are none)"
 

@@ -9,6 +9,8 @@ from typing import Any
 
 import kopf
 
+from gradsharding._coordinator.rounds.state.step import Finished, RoundPhase
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.operator import Operator
 from gradsharding.kube.rounds.handler_state import HandlerState
 from gradsharding.kube.rounds.orphans import has_only_waited
@@ -17,8 +19,6 @@ from gradsharding.kube.rounds.rereading import RoundGone
 from gradsharding.kube.rounds.status import is_terminal
 from gradsharding.kube.rounds.write_guard import UNTOUCHED, WriteDeferred, WriteGuard
 from gradsharding.kube.status_writer import StatusWriter
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Finished, RoundPhase
 
 log = logging.getLogger(__name__)
 

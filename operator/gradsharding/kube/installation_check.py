@@ -14,15 +14,15 @@ from typing import Any
 import aiohttp
 from kubernetes.aio.client import ApiClient, ApiException, CustomObjectsApi
 
+from gradsharding._coordinator.platforms.base import FunctionSpec, one_line
+from gradsharding._coordinator.platforms.knative import service
+from gradsharding._coordinator.platforms.knative.errors import refused, sample_pod_rejection
+from gradsharding._coordinator.platforms.kubernetes_api import API_ERRORS
 from gradsharding.errors import RoundFailed, SettingsError
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.runtime.api import GROUP, PLURAL, SERIES_PLURAL, VERSION, connect
 from gradsharding.kube.runtime.availability import classify_api_error
 from gradsharding.kube.runtime.settings import read_settings
-from gradsharding.kubernetes_api import API_ERRORS
-from gradsharding.platforms.base import FunctionSpec, one_line
-from gradsharding.platforms.knative import service
-from gradsharding.platforms.knative.errors import refused, sample_pod_rejection
-from gradsharding.reason import Reason
 
 REQUEST_SECONDS = 15.0
 """Timeout of one request. It exceeds that of Knative's webhook, so that its failure is reported."""

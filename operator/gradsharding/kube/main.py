@@ -13,7 +13,7 @@ from typing import Any, cast
 import aiohttp
 import kopf
 
-from gradsharding.allocator import release_large_blocks
+from gradsharding._shared.allocator import release_large_blocks
 from gradsharding.kube import handlers
 from gradsharding.kube.operator import Operator
 from gradsharding.kube.rounds.orphans import SERIES_LABEL

@@ -14,11 +14,11 @@ import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
+from gradsharding._coordinator.platforms.kubernetes_api import API_ERRORS
 from gradsharding.kube.rounds.status import parse_time
 from gradsharding.kube.runtime.api import FINALIZER, Json, KubeApi
 from gradsharding.kube.runtime.driver_factory import RoundIdentity
 from gradsharding.kube.runtime.timing import OperatorTiming
-from gradsharding.kubernetes_api import API_ERRORS
 
 log = logging.getLogger(__name__)
 

@@ -10,12 +10,12 @@ from typing import Any
 
 from kubernetes.aio.client import ApiException
 
+from gradsharding._coordinator.platforms.knative.api import KnativeApi
+from gradsharding._coordinator.platforms.knative.service import LAST_USED
 from gradsharding.kube.rounds.status import is_terminal, parse_time
 from gradsharding.kube.runtime.api import KubeApi
 from gradsharding.kube.runtime.availability import classify_api_error
 from gradsharding.kube.runtime.timing import Sleep
-from gradsharding.platforms.knative.api import KnativeApi
-from gradsharding.platforms.knative.service import LAST_USED
 
 log = logging.getLogger(__name__)
 

@@ -13,8 +13,24 @@ import aiohttp
 import kopf
 from kubernetes.aio.client import ApiClient
 
+from gradsharding._coordinator.execution.retries import Pauses
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.aws_lambda.build import CallableFunctions
+from gradsharding._coordinator.platforms.base import Platform, PlatformHost
+from gradsharding._coordinator.platforms.knative.api import KnativeApi
+from gradsharding._coordinator.platforms.knative.build import ClusterAccess
+from gradsharding._coordinator.platforms.knative.functions import KnativeFunctions
+from gradsharding._coordinator.platforms.knative.timing import KnativeTiming
+from gradsharding._coordinator.platforms.registry import build_platform
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._shared.store import Bucket
+from gradsharding._shared.store.checks.shielding import check_shielding
+from gradsharding._shared.store.credentials import Provider, ambient
+from gradsharding._shared.store.preflight import preflight
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.wire.checked_pool import CheckHost
+from gradsharding._shared.store.wire.retry import COORDINATOR_POLICY
 from gradsharding.api.spec import RoundSpec
-from gradsharding.execution.retries import Pauses
 from gradsharding.kube.invitations.api import SecretsApi
 from gradsharding.kube.invitations.shielding import CheckShielding, ShieldingCheck
 from gradsharding.kube.operator import Operator
@@ -36,22 +52,6 @@ from gradsharding.kube.series.gauges import SeriesGauges
 from gradsharding.kube.series.reconciler import SeriesReconciler
 from gradsharding.kube.stranded import StrandedRounds
 from gradsharding.kube.sweep import Sweep
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.aws_lambda.build import CallableFunctions
-from gradsharding.platforms.base import Platform, PlatformHost
-from gradsharding.platforms.knative.api import KnativeApi
-from gradsharding.platforms.knative.build import ClusterAccess
-from gradsharding.platforms.knative.functions import KnativeFunctions
-from gradsharding.platforms.knative.timing import KnativeTiming
-from gradsharding.platforms.registry import build_platform
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.store import Bucket
-from gradsharding.store.checks.shielding import check_shielding
-from gradsharding.store.credentials import Provider, ambient
-from gradsharding.store.preflight import preflight
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.wire.checked_pool import CheckHost
-from gradsharding.store.wire.retry import COORDINATOR_POLICY
 from gradsharding_reducer.network.addresses import Resolve, resolve_host
 
 RETRY_POLICY = replace(COORDINATOR_POLICY, tries=3)

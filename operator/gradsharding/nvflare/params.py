@@ -17,7 +17,7 @@ from gradsharding.formats.header import listed
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from gradsharding.client.in_process.offer import Offer
+    from gradsharding._site.in_process.offer import Offer
 
 NUMPY = "numpy"
 PYTORCH = "pytorch"

@@ -15,12 +15,12 @@ from nvflare.client.api_spec import CLIENT_API_KEY
 from nvflare.client.in_process.api import InProcessClientAPI
 from nvflare.fuel.data_event.data_bus import DataBus
 
+from gradsharding._shared.documents.site_failure import recording_errors
+from gradsharding._site.adapters import whole_weight
+from gradsharding._site.in_process.messages import log, report, tell
+from gradsharding._site.in_process.participant import Participant
 from gradsharding.client import Federation
-from gradsharding.client.in_process.messages import log, report, tell
-from gradsharding.client.in_process.participant import Participant
-from gradsharding.documents.site_failure import recording_errors
 from gradsharding.errors import SettingsError
-from gradsharding.flower_nvflare import whole_weight
 from gradsharding.numpy import save_update
 from gradsharding.nvflare.params import (
     NUMPY,
@@ -34,7 +34,7 @@ from gradsharding.nvflare.params import (
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from gradsharding.client.in_process.offer import Offer
+    from gradsharding._site.in_process.offer import Offer
 
 _JOB_ID = "gradsharding"
 _BEGINS_LATER = (

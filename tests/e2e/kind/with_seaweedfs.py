@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 from support.e2e.s3_proxy import S3Proxy, own_address
 
-from gradsharding.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded import EmbeddedStore
 
 
 def main(command):

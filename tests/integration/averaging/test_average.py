@@ -14,9 +14,9 @@ from support.memory_store import MemoryStore
 from support.sweeps import soak
 
 from gradsharding import sdk
+from gradsharding._tools.averaging.average import AverageRequest, execute_average
+from gradsharding._tools.averaging.destination import LocalDestination
 from gradsharding.errors import UpdateError
-from gradsharding.sdk.averaging import AverageRequest, execute_average
-from gradsharding.sdk.destination import LocalDestination
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ from analysis import estimates, table_rows
 from analysis.table_cells import OURS
 from harness.results import TABLE_RESULTS, read_json
 
-from gradsharding.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
+from gradsharding._coordinator.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
 
 
 @pytest.fixture(scope="module")

@@ -8,9 +8,9 @@ from suites.full_size.checkpoints import OUTPUT, UPDATES, Checkpoints
 from suites.full_size.main import LAYERS, llama, round_resource
 from suites.full_size.values import BLOCK_ELEMENTS, WEIGHTS
 
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.sdk import run_round
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 pytestmark = [pytest.mark.server, pytest.mark.xdist_group("full_size")]
 

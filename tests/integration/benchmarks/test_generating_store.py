@@ -20,8 +20,8 @@ from harness.results import MICRO_RESULTS, read_json
 from suites.full_size.generated import checked_elements
 from support.generating_store import Workload, generating_bucket
 
+from gradsharding._shared.store import Completion
 from gradsharding.sdk import run_round
-from gradsharding.store import Completion
 
 LAYOUT = replace(decoder(2, width=256, inner=700, words=32_000), dtype="BF16")
 CHECKPOINT = Checkpoint(LAYOUT, max_file_bytes=20 << 20)

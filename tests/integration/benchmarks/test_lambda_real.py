@@ -24,7 +24,12 @@ from harness.results import MEMORY_CAP, RESULTS, ResultFile
 from harness.updates import Workload
 from support.lambda_account import LambdaAccount
 
-from gradsharding.platforms.aws_lambda.package import Package, Target, reducer_files, write_zip
+from gradsharding._coordinator.platforms.aws_lambda.package import (
+    Package,
+    Target,
+    reducer_files,
+    write_zip,
+)
 
 emulated = [
     pytest.mark.cluster,

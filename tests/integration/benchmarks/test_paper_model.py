@@ -5,7 +5,7 @@ from baselines.models import agreement
 from baselines.models.systems import FITTED, LIMIT_MB, Call, Parameters, levels, memory_mb, predict
 from baselines.models.table import COMPARED, MODEL_BYTES, SWEEP
 
-from gradsharding.platforms.aws_lambda.prices import RATES
+from gradsharding._coordinator.platforms.aws_lambda.prices import RATES
 
 
 def test_all_rows_but_one_agree():

@@ -12,7 +12,7 @@ from harness import layouts, updates
 from harness.updates import PERIOD, Workload, put
 from support.scripted_server import Reply, serving
 
-from gradsharding.store import Completion
+from gradsharding._shared.store import Completion
 
 
 def test_layouts_match_paper_parameter_counts():

@@ -9,11 +9,15 @@ from support.encoded_updates import encoded_update
 from support.round_kit import OUTPUT, PREFIX
 from support.series_kit import series
 
-from gradsharding.cli.ui.report_page import page
-from gradsharding.documents.manifest import Manifest
-from gradsharding.planning.estimates.cost import Work
-from gradsharding.planning.estimates.traffic import ClientBytes, recorded_bytes
-from gradsharding.platforms.aws_lambda.prices import egress_usd, estimate, measured_cost
+from gradsharding._coordinator.planning.estimates.cost import Work
+from gradsharding._coordinator.planning.estimates.traffic import ClientBytes, recorded_bytes
+from gradsharding._coordinator.platforms.aws_lambda.prices import (
+    egress_usd,
+    estimate,
+    measured_cost,
+)
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding.cli.reports.report_page import page
 
 MODEL = {"w": np.ones(400 * 256, "f4")}
 BASE = "digits/0.safetensors"

@@ -16,10 +16,10 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import OUTPUT, PREFIX, assert_mean, keys_under, tensors, upload
 
 from gradsharding import __version__
+from gradsharding._shared.store.wire.retry import RetryPolicy
+from gradsharding._tools.session import connections
+from gradsharding._tools.session.resources import read_round
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.sdk.session import connections
-from gradsharding.sdk.session.resources import read_round
-from gradsharding.store.wire.retry import RetryPolicy
 
 
 def put_updates(bucket, count=3):

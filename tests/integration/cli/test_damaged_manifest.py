@@ -12,15 +12,15 @@ from support.mutations import VALUES, mutated, paths
 from support.round_kit import OUTPUT, PREFIX, tensors, upload, upload_checkpoint
 from support.stepped_series import HOUR, POINTER, SteppedSeries, model_key, noise
 
+from gradsharding._coordinator.rounds.results import unusable_updates
+from gradsharding._shared.documents.manifest import Manifest, parse_outcome
+from gradsharding._shared.documents.shapes import DocumentError
+from gradsharding._shared.documents.urls import Read
+from gradsharding._site.transport.connection.url_access import UrlAccess
+from gradsharding._tools.session.resources import read_round
 from gradsharding.api.pointer import Pointer
 from gradsharding.client import UrlSet, download
-from gradsharding.client.connection.url_access import UrlAccess
-from gradsharding.documents.manifest import Manifest, parse_outcome
-from gradsharding.documents.shapes import DocumentError
-from gradsharding.documents.urls import Read
 from gradsharding.errors import GradsShardingError
-from gradsharding.rounds.results import unusable_updates
-from gradsharding.sdk.session.resources import read_round
 
 BROKEN = (b"\xff", b"[" * 100_000, b'{"outcome": "Succeeded"}')
 

@@ -9,8 +9,8 @@ from support.memory_store import MemoryBucket
 from support.round_kit import OUTPUT, PREFIX
 from support.series_kit import POINTER, fill, series
 
+from gradsharding._shared.store.checks import FACTS, Bench
 from gradsharding.errors import StoreRefused
-from gradsharding.store.checks import FACTS, Bench
 
 NAMES = [fact.name for fact in FACTS]
 

@@ -11,8 +11,8 @@ import pytest
 from safetensors.numpy import load, save, save_file
 from support.encoded_updates import encoded_update
 
+from gradsharding._site.federation.secure.identity_file import create_identity
 from gradsharding.api.series import RetentionSpec, load_series
-from gradsharding.client.secure.identity_file import create_identity
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding_reducer.methods import METHODS, built_in
 

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from gradsharding import sdk
+from gradsharding._tools.session.resources import read_series
 from gradsharding.formats.metadata.buffers import BUFFERS
 from gradsharding.formats.metadata.preparation import labels_mark
 from gradsharding.formats.safetensors import write_packed
-from gradsharding.sdk.session.resources import read_series
 
 SIZES = {"bn.running_var": 4, "fc.weight": 4096, "norm._var": 4, "table": 4096}
 MARK = ["*._var", "table"]

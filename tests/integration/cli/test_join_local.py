@@ -16,19 +16,19 @@ from support.sharded_folders import save_shards
 from support.stepped_series import SteppedSeries, initial_tensors, model_key, noise, update_key
 from support.sweeps import crossed
 
+from gradsharding._shared.secure.phases import Phase
+from gradsharding._site.joining.command.trainer import CommandTrainer
+from gradsharding._site.joining.errors import TrainerFailed
+from gradsharding._site.joining.local_folder import LOCAL, LocalFolder
+from gradsharding._site.joining.loop import JoinLoop
+from gradsharding._site.joining.options import JoinOptions
+from gradsharding._site.joining.preflight import Preflight
+from gradsharding._site.joining.workspace import STATE, Workspace
+from gradsharding._site.model_files.filesystem import DiskFull
 from gradsharding.api.pointer import SeriesState, Validation
 from gradsharding.cli.commands.client.site_display import SiteDisplay
 from gradsharding.client import Federation, load
 from gradsharding.errors import UpdateError
-from gradsharding.joining.command.trainer import CommandTrainer
-from gradsharding.joining.errors import TrainerFailed
-from gradsharding.joining.local_folder import LOCAL, LocalFolder
-from gradsharding.joining.loop import JoinLoop
-from gradsharding.joining.options import JoinOptions
-from gradsharding.joining.preflight import Preflight
-from gradsharding.joining.workspace import STATE, Workspace
-from gradsharding.model_files.filesystem import DiskFull
-from gradsharding.secure.phases import Phase
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the trainer is a shell script")
 

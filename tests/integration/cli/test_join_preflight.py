@@ -14,15 +14,15 @@ from support.sized_series import DTYPES, ELEMENTS, PLAIN, SizedSeries, tensors_o
 from support.stepped_series import model_key, update_key
 from support.sweeps import crossed
 
+from gradsharding._shared.secure.phases import Phase
+from gradsharding._site.joining.command.trainer import CommandTrainer
+from gradsharding._site.joining.loop import JoinLoop
+from gradsharding._site.joining.options import JoinOptions
+from gradsharding._site.joining.workspace import STATE, Workspace
+from gradsharding._site.needs import SeriesKind, site_needs
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli.commands.client.site_display import SiteDisplay
 from gradsharding.client import Federation
-from gradsharding.joining.command.trainer import CommandTrainer
-from gradsharding.joining.loop import JoinLoop
-from gradsharding.joining.options import JoinOptions
-from gradsharding.joining.workspace import STATE, Workspace
-from gradsharding.secure.phases import Phase
-from gradsharding.site_needs import SeriesKind, site_needs
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the trainer is a shell command")
 

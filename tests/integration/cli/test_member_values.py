@@ -7,11 +7,11 @@ from support.html_page import Page
 from support.round_kit import keys_under, spec
 from support.watched_series import SITES, WatchedSeries
 
+from gradsharding._coordinator.rounds.collection.config_files import copy_config
+from gradsharding._tools.reports.report import SeriesReader
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.rounds.collection.config_files import copy_config
-from gradsharding.sdk.inspection.report import SeriesReader
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.sdk.session.runtime import Runtime
 
 RECORD = "digits/1/model.safetensors.sites.series.json"
 LOSSES = {"east": 1.0, "north": 5.0, "west": 1.0}

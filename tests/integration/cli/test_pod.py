@@ -9,7 +9,7 @@ from support.e2e.waiting import wait_for
 from support.invited_series import InvitedSeries
 from support.memory_store import MemoryStore
 
-from gradsharding.documents.status_notice import KILLED_VARIABLE
+from gradsharding._shared.documents.status_notice import KILLED_VARIABLE
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="pods run Linux")
 
@@ -22,7 +22,7 @@ time.sleep(600)
 FAILS_ONCE = """
 import pathlib
 from gradsharding import errors
-from gradsharding.documents.site_failure import recording_errors
+from gradsharding._shared.documents.site_failure import recording_errors
 with recording_errors():
     if not pathlib.Path("failed").exists():
         pathlib.Path("failed").touch()

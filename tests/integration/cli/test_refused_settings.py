@@ -10,10 +10,10 @@ import safetensors.numpy
 from support.round_kit import keys_under
 from support.series_kit import POINTER, fill, pointer, series
 
+from gradsharding._coordinator.series.session import SeriesSession
+from gradsharding._coordinator.series.starts import start_round
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import parse_series
-from gradsharding.series.session import SeriesSession
-from gradsharding.series.starts import start_round
 
 UPDATES = series()["spec"]["template"]["updates"]
 OUTPUT = {"bucket": "federation", "key": "digits/{round}/model.safetensors"}

@@ -11,9 +11,9 @@ from support.html_page import Page
 from support.round_kit import tensors
 from support.series_kit import series
 
-from gradsharding.cli.comparing.page import comparison_page
-from gradsharding.cli.comparing.runs import Metric, Run
-from gradsharding.cli.comparing.tables import result_table
+from gradsharding.cli.reports.comparing.page import comparison_page
+from gradsharding.cli.reports.comparing.runs import Metric, Run
+from gradsharding.cli.reports.comparing.tables import result_table
 from gradsharding.formats.metadata.metrics import METRICS
 from gradsharding.sdk import EvaluationSummary, RoundSummary, SeriesReport, SiteMetric
 

@@ -10,17 +10,17 @@ from support.html_page import Page
 from support.series_kit import POINTER, pointer
 from support.watched_series import SITES, WatchedSeries
 
+from gradsharding._coordinator.series.restart_record import restarts_key, write_restarts
+from gradsharding._tools.reports.report import execute_report
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.session.series_file import SeriesFile
+from gradsharding._tools.watching.scalars import scalars_of
+from gradsharding._tools.watching.watcher import Watcher
 from gradsharding.api.restarts import Restart, Restarts
 from gradsharding.api.series import ALL_DISCARDED
-from gradsharding.cli.ui.live import facts, view
+from gradsharding.cli.live import facts, view
 from gradsharding.errors import StoreUnreachable
-from gradsharding.sdk.inspection.report import execute_report
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.sdk.session.series_file import SeriesFile
-from gradsharding.series.restart_record import restarts_key, write_restarts
-from gradsharding.watching.scalars import scalars_of
-from gradsharding.watching.watcher import Watcher
 
 
 @pytest.fixture

@@ -14,24 +14,24 @@ from safetensors.numpy import save, save_file
 from support.memory_store import MemoryStore
 from support.series_kit import POINTER, series
 
+from gradsharding._shared.secure.identity import Identity
+from gradsharding._shared.secure.model_digest import model_digest
+from gradsharding._shared.secure.phases import Phase, ProtocolError, message_key, published_key
+from gradsharding._site.federation.participation import RoundCounts
+from gradsharding._site.federation.secure.identity_file import read_identity
+from gradsharding._site.joining.command.trainer import CommandTrainer
+from gradsharding._site.joining.loop import JoinLoop
+from gradsharding._site.joining.options import JoinOptions
+from gradsharding._site.joining.workspace import Workspace
+from gradsharding._site.model_files.masking import ValueOutOfRange
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.session.series_file import SeriesFile
+from gradsharding._tools.watching.watcher import Watcher
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.cli.commands.client.site_display import SiteDisplay
-from gradsharding.cli.ui.live import facts, view
+from gradsharding.cli.live import facts, view
 from gradsharding.client import Assignment
-from gradsharding.client.secure.identity_file import read_identity
-from gradsharding.client.series.participation import RoundCounts
-from gradsharding.joining.command.trainer import CommandTrainer
-from gradsharding.joining.loop import JoinLoop
-from gradsharding.joining.options import JoinOptions
-from gradsharding.joining.workspace import Workspace
-from gradsharding.model_files.masking import ValueOutOfRange
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.sdk.session.series_file import SeriesFile
-from gradsharding.secure.identity import Identity
-from gradsharding.secure.model_digest import model_digest
-from gradsharding.secure.phases import Phase, ProtocolError, message_key, published_key
-from gradsharding.watching.watcher import Watcher
 
 KEYS = {name: Identity.generate().public_key for name in ("east", "north", "south", "west")}
 MEMBERS = ",".join(f"{name}={key}" for name, key in KEYS.items())

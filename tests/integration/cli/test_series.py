@@ -24,13 +24,13 @@ from support.series_kit import (
 from support.server_step_rounds import loaded, put
 from support.snapshots import restore, snapshot
 
+from gradsharding._coordinator.series.progress import SeriesProgress
+from gradsharding._coordinator.series.starts import start_round
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.pointer import SeriesState, digest_of
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.api.spec import cli_uid, parse_round
 from gradsharding.errors import StoreRefused
-from gradsharding.series.progress import SeriesProgress
-from gradsharding.series.starts import start_round
-from gradsharding.verification.verify import verify
 
 AWAITS_REPLACEMENT = r"replace.*digits/1/updates/1\.safetensors"
 

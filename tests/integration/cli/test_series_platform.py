@@ -10,7 +10,7 @@ from support.round_kit import SOON
 from support.series_kit import POINTER, fill, outputs, series
 
 from gradsharding.errors import RoundFailed
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 LAMBDA = {"platform": "Lambda", "memoryMiB": 256, "lambda": {"functionName": "reducer"}}
 

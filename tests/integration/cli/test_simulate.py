@@ -20,11 +20,11 @@ from safetensors.numpy import save_file
 from support.soak_cases import soak_except
 from support.trials import PATIENCE, Desk
 
+from gradsharding._tools.trials.folder import TrialFolder, TrialRecord
+from gradsharding._tools.trials.results import remove_results
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.cli import main
 from gradsharding.client import load
-from gradsharding.trials.folder import TrialFolder, TrialRecord
-from gradsharding.trials.results import remove_results
 
 TRAINER = """
 import json, os, subprocess, sys, time

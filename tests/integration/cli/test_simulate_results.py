@@ -8,9 +8,9 @@ import pytest
 from safetensors.numpy import save_file
 from support.trials import PATIENCE, Desk
 
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.cli.simulating.opening import opened_trial
 from gradsharding.client import load
-from gradsharding.sdk.session.runtime import Runtime
 
 pytestmark = pytest.mark.server
 

@@ -11,7 +11,7 @@ import pytest
 import safetensors.numpy
 from support.round_kit import checkpoint, tensors
 
-from gradsharding.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.collect import Collector
 
 
 @pytest.fixture

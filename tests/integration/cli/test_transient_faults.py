@@ -14,12 +14,12 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import manifest
 from support.strict_s3 import AWS, Fault, StrictS3
 
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._shared.store.wire.retry import RetryPolicy
+from gradsharding._tools.session import connections
 from gradsharding.cli import main
 from gradsharding.cli.wiring import Wiring
 from gradsharding.formats.serialize import to_safetensors
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.sdk.session import connections
-from gradsharding.store.wire.retry import RetryPolicy
 
 HOSTS = ip_network("127.1.0.0/16").hosts()
 MEAN = [3.0] * 9

@@ -12,8 +12,8 @@ import safetensors.numpy
 from support.round_kit import manifest
 from support.series_kit import series
 
+from gradsharding._coordinator.rounds.views import readers_of, view_key
 from gradsharding.client import UrlAccess, UrlSet
-from gradsharding.rounds.views import readers_of, view_key
 
 KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL")
 

@@ -8,7 +8,7 @@ import pytest
 import safetensors.numpy
 from support.round_kit import OUTPUT, PREFIX, tensors, upload
 
-from gradsharding.verification.verify import verify
+from gradsharding._tools.verification.verify import verify
 
 MANIFEST = OUTPUT + ".manifest.json"
 

@@ -9,16 +9,16 @@ from support.html_page import Page
 from support.series_kit import POINTER, pointer
 from support.watched_series import SITES, WatchedSeries
 
+from gradsharding._tools.reports.report import execute_report
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.session.series_file import SeriesFile
+from gradsharding._tools.watching.watcher import Watcher
 from gradsharding.api.pointer import SeriesState
-from gradsharding.cli.ui.evaluations import lagging
-from gradsharding.cli.ui.live import view
+from gradsharding.cli.live import view
+from gradsharding.cli.reports.evaluations import lagging
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.sdk import SiteMetric
-from gradsharding.sdk.inspection.report import execute_report
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.sdk.session.series_file import SeriesFile
-from gradsharding.watching.watcher import Watcher
 
 EVALUATED = {"evaluation": {"deadlineSeconds": 60}, "best": {"metric": "accuracy", "mode": "Max"}}
 LATE = {"lateUpdates": {"maxStaleness": 2, "exponent": 1}}

@@ -15,8 +15,8 @@ from support.other_systems import command
 from support.round_kit import checkpoint, tensors
 from support.sweeps import soak
 
+from gradsharding._site.model_files.filesystem import exclusive_lock
 from gradsharding.api.pointer import Model, Pointer, SeriesState
-from gradsharding.model_files.filesystem import exclusive_lock
 
 MIB = 1 << 20
 BUCKET = "other-systems"
@@ -225,7 +225,7 @@ def test_windows_file_names_and_command_lines(machine, tmp_path):
         f"""
         import json
         from gradsharding.cli.systems import split_command
-        from gradsharding.client.objects.file_names import ends_with_separator, file_name_problem
+        from gradsharding._site.transport.objects.file_names import ends_with_separator, file_name_problem
         assert ends_with_separator("models" + chr(92))
         print(json.dumps([name for name in {valid + invalid} if file_name_problem([name])]))
         print(json.dumps([split_command(line) for line in {lines}]))
@@ -286,8 +286,8 @@ def test_read_only_files_are_deleted_and_replaced(machine):
         "win32",
         """
         from pathlib import Path
-        from gradsharding.client.series.state_folder import StateFolder
-        from gradsharding.model_files.filesystem import remove_path
+        from gradsharding._site.federation.state_folder import StateFolder
+        from gradsharding._site.model_files.filesystem import remove_path
         def read_only(path):
             path.parent.mkdir(parents=True, exist_ok=True)
             path.touch(0o400)

@@ -11,11 +11,11 @@ import pytest
 from support.encoded_updates import BF16, ENCODING, decoded, encoded_update
 from support.patch_files import rebuild
 
+from gradsharding._site.model_files.floats import TILE
+from gradsharding._site.model_files.growing import GrowingFile
+from gradsharding._site.model_files.patching import apply_patch
 from gradsharding.client import load
 from gradsharding.errors import UpdateError
-from gradsharding.model_files.floats import TILE
-from gradsharding.model_files.growing import GrowingFile
-from gradsharding.model_files.patching import apply_patch
 
 PATCH = "gradsharding.patch"
 

@@ -12,14 +12,19 @@ import pytest
 from support.encoded_updates import BF16, encoded_update
 from support.sweeps import crossed
 
-from gradsharding.client.series.local_update import local_update
+from gradsharding._site.federation.local_update import local_update
+from gradsharding._site.model_files.compressing import DeltaRules, encode_delta
+from gradsharding._site.model_files.deltas import NonFiniteDelta
+from gradsharding._site.model_files.growing import GrowingFile
+from gradsharding._site.model_files.masking import (
+    Scale,
+    ValueOutOfRange,
+    pair_tensors,
+    write_masked,
+)
+from gradsharding._site.model_files.patching import apply_patch
+from gradsharding._site.model_files.spans import MAX_THREADS, SPAN, threads_for
 from gradsharding.errors import ModelWarning, UpdateError
-from gradsharding.model_files.compressing import DeltaRules, encode_delta
-from gradsharding.model_files.deltas import NonFiniteDelta
-from gradsharding.model_files.growing import GrowingFile
-from gradsharding.model_files.masking import Scale, ValueOutOfRange, pair_tensors, write_masked
-from gradsharding.model_files.patching import apply_patch
-from gradsharding.model_files.spans import MAX_THREADS, SPAN, threads_for
 from gradsharding_reducer.masks import Stream
 
 STREAMS = (Stream("01" * 32, 1), Stream("02" * 32, -1))

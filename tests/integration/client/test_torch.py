@@ -20,11 +20,11 @@ from support.environment import callers_proxy
 from support.inline_platform import InlinePlatform
 from support.round_kit import spec
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
 from gradsharding.client import Store, download, upload
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
 
 ROOT = Path(__file__).parents[3]
 PYTHON = ROOT / ".venv-torch/bin/python"

@@ -8,11 +8,11 @@ import pytest
 import safetensors.numpy
 from support.round_kit import checkpoint, tensors
 
+from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
+from gradsharding._coordinator.rounds.collection.collect import Collector, UpdateRules
 from gradsharding.client import UrlAccess, upload
 from gradsharding.errors import ModelWarning
-from gradsharding.members.issuing import Issuer, UrlRequest
 from gradsharding.numpy import save_update
-from gradsharding.rounds.collection.collect import Collector, UpdateRules
 
 LOSS = {"loss": 0.25}
 

@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
+from gradsharding._site.model_files.filesystem import remove_path, replace_file
 from gradsharding.cli.systems import join_command
-from gradsharding.model_files.filesystem import remove_path, replace_file
 
 pytestmark = pytest.mark.skipif(sys.platform != "win32", reason="needs Windows or Wine")
 
@@ -17,7 +17,7 @@ PATIENCE_SECONDS = 120
 
 JOIN = """
 import os, sys
-from gradsharding.joining.command.process import run_trainer
+from gradsharding._site.joining.command.process import run_trainer
 run_trainer([sys.executable, *sys.argv[1:]], {}, lambda: not os.path.exists("closed"), 0.05)
 """
 

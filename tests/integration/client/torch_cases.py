@@ -13,7 +13,7 @@ import safetensors.torch
 import torch
 from cases import memory_below, metadata, process_figure, rejected, run_cases, same, warned
 
-from gradsharding.model_files.writing import TensorToWrite, header_for
+from gradsharding._site.model_files.writing import TensorToWrite, header_for
 from gradsharding.numpy import save_update as save_arrays
 from gradsharding.torch import load_aggregate, save_update
 

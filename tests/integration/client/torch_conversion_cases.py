@@ -16,10 +16,10 @@ import numpy as np
 import safetensors.torch
 import torch
 
+from gradsharding._site.pytorch.checkpoint import write_state_dict
 from gradsharding.client import Store, upload
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.torch import save_update
-from gradsharding.torch._checkpoint import write_state_dict
 
 STORE = Store(
     sys.argv[2], "conversion", os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]

@@ -5,12 +5,12 @@ import subprocess
 
 import pytest
 
+from gradsharding._tools.demo.attack import METHODS, NO_ATTACK
+from gradsharding._tools.demo.averaging import RoundRun
+from gradsharding._tools.demo.federation import Accuracies, FederatedRound, Setting
+from gradsharding._tools.demo.large import LargeRound
 from gradsharding.cli.demo_show import Demo, accuracy_table, folder
 from gradsharding.cli.lifecycle import Interrupts
-from gradsharding.demo.attack import METHODS, NO_ATTACK
-from gradsharding.demo.averaging import RoundRun
-from gradsharding.demo.federation import Accuracies, FederatedRound, Setting
-from gradsharding.demo.large import LargeRound
 from gradsharding.errors import StoreRefused
 
 TINY = Setting(rounds=2, clients=3, shape=(64, 32, 16, 10))

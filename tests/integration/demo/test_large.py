@@ -7,7 +7,7 @@ import pytest
 import safetensors.numpy
 from support.memory_store import MemoryStore
 
-from gradsharding.demo import averaging, large
+from gradsharding._tools.demo import averaging, large
 from gradsharding.errors import RoundFailed
 
 WORKLOAD = large.LargeRound(clients=2, mib=64, seed=1)

@@ -5,8 +5,8 @@ import itertools
 import numpy as np
 import pytest
 
-from gradsharding.demo import training
-from gradsharding.demo.training import Examples, Schedule
+from gradsharding._tools.demo import training
+from gradsharding._tools.demo.training import Examples, Schedule
 
 SMALL = (64, 32, 24, 10)
 

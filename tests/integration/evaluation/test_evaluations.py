@@ -11,10 +11,11 @@ from support.memory_store import MemoryStore
 from support.round_kit import keys_under
 from support.stepped_series import model_key
 
-from gradsharding.api.members import Member
-from gradsharding.cli.ui.evaluations import model_table
-from gradsharding.client import Federation
-from gradsharding.documents.evaluation import (
+from gradsharding._coordinator.rounds.collection.config_files import config_files
+from gradsharding._coordinator.series.edits import check_edit
+from gradsharding._coordinator.series.pointer.desired import Announcement
+from gradsharding._coordinator.series.session import PointerChanged
+from gradsharding._shared.documents.evaluation import (
     MAX_BYTES,
     Evaluation,
     ModelEvaluations,
@@ -23,17 +24,16 @@ from gradsharding.documents.evaluation import (
     record_key,
     with_arrivals,
 )
+from gradsharding._tools.plans.plan import execute_plan
+from gradsharding._tools.reports.report import SeriesReader
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding.api.members import Member
+from gradsharding.cli.reports.evaluations import model_table
+from gradsharding.client import Federation
 from gradsharding.errors import ResourceError, StoreRefused
-from gradsharding.reason import WarningCode
-from gradsharding.reason.rejection_code import OTHER_MODEL
-from gradsharding.rounds.collection.config_files import config_files
+from gradsharding.errors.reason import WarningCode
+from gradsharding.errors.reason.rejection_code import OTHER_MODEL
 from gradsharding.sdk import UsageError
-from gradsharding.sdk.inspection.plan import execute_plan
-from gradsharding.sdk.inspection.report import SeriesReader
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.series.edits import check_edit
-from gradsharding.series.pointer.desired import Announcement
-from gradsharding.series.session import PointerChanged
 
 WAIT = 1000
 THREE = ("north", "south", "west")

@@ -21,12 +21,12 @@ from support.round_kit import (
 )
 from support.sweeps import soak
 
+from gradsharding._coordinator.execution.driver import make_dispatcher
+from gradsharding._coordinator.platforms.base import FunctionFailed, Throttled, TimedOut
+from gradsharding._coordinator.platforms.slots import Slots
+from gradsharding._coordinator.rounds.state.step import Intent
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.driver import make_dispatcher
-from gradsharding.platforms.base import FunctionFailed, Throttled, TimedOut
-from gradsharding.platforms.slots import Slots
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Intent
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.task import Outcome, ReduceResult
 
 

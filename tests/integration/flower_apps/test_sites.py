@@ -102,8 +102,8 @@ def test_trial_says_that_privacy_noise_follows_from_its_seed(simulate, tmp_path)
 def test_placeholder_needs_a_partition(python):
     program = (
         "from pathlib import Path\n"
-        "from gradsharding.flower_apps.client import Node\n"
-        "from gradsharding.flower_apps.project import read_app\n"
+        "from gradsharding._site.flower_apps.client import Node\n"
+        "from gradsharding._site.flower_apps.project import read_app\n"
         "Node(read_app(Path(), [], ['client-id={partition-id}']), 'north')"
     )
     error = python.run(APP, "-c", program, status=1).splitlines()[-1]

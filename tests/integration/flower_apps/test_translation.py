@@ -98,7 +98,7 @@ def test_translation_names_what_differs(cases, case, named):
 
 def test_telemetry_is_off_even_if_the_environment_enables_it(python, tmp_path):
     program = (
-        "import gradsharding.flower_apps.site\n"
+        "import gradsharding._site.flower_apps.site\n"
         "from flwr.common import event\n"
         "assert event.__globals__['FLWR_TELEMETRY_ENABLED'] == '0'"
     )

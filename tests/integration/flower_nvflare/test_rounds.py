@@ -7,9 +7,9 @@ import sys
 import numpy as np
 import pytest
 
+from gradsharding._site.adapters import Place, Rounds, send
+from gradsharding._site.adapters.rounds import unnamed_statistics
 from gradsharding.errors import ResourceError
-from gradsharding.flower_nvflare import Place, Rounds, send
-from gradsharding.flower_nvflare.rounds import unnamed_statistics
 from gradsharding_reducer.methods import METHODS, built_in
 
 

@@ -24,18 +24,14 @@ from support.round_kit import Clock, keys_under
 from support.stepped_series import model_key, update_key
 from support.sweeps import crossed
 
-from gradsharding.documents.invitation import Revocation
+from gradsharding._coordinator.members.keeper import ENDED_POLL_SECONDS, GRACE_SECONDS, POLL_SECONDS
+from gradsharding._coordinator.rounds.collection.config_files import config_files
+from gradsharding._coordinator.series.pointer.desired import Announcement
+from gradsharding._coordinator.series.session import PointerChanged
+from gradsharding._shared.documents.invitation import Revocation
+from gradsharding._shared.store.credentials import Credentials
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.members.keeper import (
-    ENDED_POLL_SECONDS,
-    GRACE_SECONDS,
-    POLL_SECONDS,
-)
-from gradsharding.reason import WarningCode
-from gradsharding.rounds.collection.config_files import config_files
-from gradsharding.series.pointer.desired import Announcement
-from gradsharding.series.session import PointerChanged
-from gradsharding.store.credentials import Credentials
+from gradsharding.errors.reason import WarningCode
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ from support.memory_store import MemoryStore
 from support.series_kit import series
 from support.stepped_series import initial_tensors
 
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._shared.documents.status_notice import SiteState, status_key
 from gradsharding.api.series import parse_series
-from gradsharding.documents.status_notice import SiteState, status_key
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.series.access import MemberServices
 
 ROOT = Path(__file__).parents[3]
 NVFLARE = ROOT / ".venv-nvflare"

@@ -11,13 +11,13 @@ from support import real_models
 from support.real_plans import LAMBDA, assert_valid_parts, clients, planned, real_model, tasks_of
 from support.sweeps import soak
 
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import Participant, UpdateObject
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.planning.sizing import memory
+from gradsharding._coordinator.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding.errors import RoundFailed
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import Participant, UpdateObject
-from gradsharding.planning.plan import Plan
-from gradsharding.planning.sizing import memory
-from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.task import Extent
 
 IN_MEMORY = Tuning(allows_files=False)

@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 from support.real_plans import LAMBDA, clients, planned, real_model
 
-from gradsharding.planning.estimates.cost import effort, shard_time
-from gradsharding.planning.estimates.soonest import TOLERANCE
-from gradsharding.planning.estimates.workload import workload
-from gradsharding.planning.sizing.tuning import DEFAULT
-from gradsharding.platforms.aws_lambda.prices import RATES
+from gradsharding._coordinator.planning.estimates.cost import effort, shard_time
+from gradsharding._coordinator.planning.estimates.soonest import TOLERANCE
+from gradsharding._coordinator.planning.estimates.workload import workload
+from gradsharding._coordinator.planning.sizing.tuning import DEFAULT
+from gradsharding._coordinator.platforms.aws_lambda.prices import RATES
 
 
 def int1_round(sites, **function):

@@ -21,14 +21,14 @@ from support.round_kit import OUTPUT
 from support.soak_cases import soak_except
 from support.sweeps import crossed
 
+from gradsharding._coordinator.planning.equal_parts import part_sizes
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import ExcludedUpdate
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.planning.planner import next_plan, shard_count
+from gradsharding._coordinator.planning.sizing import memory
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
 from gradsharding.errors import RoundFailed
-from gradsharding.planning.equal_parts import part_sizes
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import ExcludedUpdate
-from gradsharding.planning.plan import Plan
-from gradsharding.planning.planner import next_plan, shard_count
-from gradsharding.planning.sizing import memory
-from gradsharding.planning.sizing.tuning import Tuning
 from gradsharding_reducer.methods import built_in
 from gradsharding_reducer.task import (
     FLOATS,

@@ -7,18 +7,18 @@ from support import real_models
 from support.real_plans import LAMBDA, assert_valid_parts, clients, planned, real_model
 from support.round_kit import OUTPUT
 
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import ExcludedUpdate, UpdateObject
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.planning.planner import next_plan
+from gradsharding._coordinator.planning.sizing import memory
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.rounds.state.keys import Keys
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import ExcludedUpdate, UpdateObject
-from gradsharding.planning.plan import Plan
-from gradsharding.planning.planner import next_plan
-from gradsharding.planning.sizing import memory
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.keys import Keys
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.task import Extent, StoredIndex
 
 TOKEN = "t" * 1200

@@ -28,8 +28,8 @@ from support.round_kit import (
 from support.split_rounds import FILES, FOLDER, INDEX, OUTPUT_SPEC, UPDATES, asked, fill, loaded
 from support.sweeps import sampled, soak
 
-from gradsharding.rounds.state.step import Intent
-from gradsharding.verification.verify import verify
+from gradsharding._coordinator.rounds.state.step import Intent
+from gradsharding._tools.verification.verify import verify
 
 
 def go(bucket, platform, uid="uid-1", wanted=None, **options):

@@ -20,10 +20,10 @@ from support.round_kit import OUTPUT, PREFIX, mean, tensors, upload
 from support.series_kit import fill, pointer
 
 from gradsharding import sdk
+from gradsharding._tools.session.arguments import VARIABLE
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import UrlSet
 from gradsharding.errors import ResourceError, RoundFailed, StoreRefused
-from gradsharding.sdk.session.arguments import VARIABLE
 
 KEYS = (f"{PREFIX}0.safetensors", f"{PREFIX}1.safetensors")
 NOISY = {

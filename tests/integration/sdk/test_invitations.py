@@ -3,8 +3,8 @@
 import pytest
 
 from gradsharding import sdk
+from gradsharding._shared.documents.invitation import read_urls
 from gradsharding.client import Federation, MemberRemoved
-from gradsharding.documents.invitation import read_urls
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from support.round_kit import keys_under
 from support.series_kit import POINTER, pointer
 from support.sweeps import soak
 
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import ResourceError
-from gradsharding.verification.verify import verify
 
 MEAN = {
     "aggregation": {"invalidUpdatePolicy": "Fail"},

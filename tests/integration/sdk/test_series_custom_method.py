@@ -8,13 +8,13 @@ from support.custom_rounds import write_method
 from support.memory_store import MemoryStore
 from support.series_kit import fill, series
 
+from gradsharding._coordinator.rounds.results import committed_manifest
+from gradsharding._tools.custom_methods.method_file import declare
+from gradsharding._tools.running.series import SeriesCallbacks, execute_series
+from gradsharding._tools.session.progress import ProgressReporter
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.series import parse_series
-from gradsharding.custom_methods.method_file import declare
-from gradsharding.reason import Reason
-from gradsharding.rounds.results import committed_manifest
-from gradsharding.sdk.series import SeriesCallbacks, execute_series
-from gradsharding.sdk.session.progress import ProgressReporter
-from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.errors.reason import Reason
 
 SOURCE = """
     def method(deltas, shares, state):

@@ -9,16 +9,16 @@ from support.round_kit import SMALL, SOON, keys_under
 from support.series_kit import POINTER, fill, outputs, pointer, series
 from support.sleep_clock import Clock
 
+from gradsharding._coordinator.execution.store_retries import STORE_TRIES
+from gradsharding._coordinator.rounds.state.step import Finished
+from gradsharding._coordinator.series.pointer.writer import MAX_UNEXPLAINED
+from gradsharding._coordinator.series.session import SeriesSession
+from gradsharding._tools.running.rounds import run_on_platform
+from gradsharding._tools.running.series_loop import SeriesRun
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.errors import ResourceError, StoreRefused, StoreUnreachable
-from gradsharding.execution.store_retries import STORE_TRIES
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Finished
-from gradsharding.sdk.rounds import run_on_platform
-from gradsharding.sdk.series_loop import SeriesRun
-from gradsharding.series.pointer.writer import MAX_UNEXPLAINED
-from gradsharding.series.session import SeriesSession
+from gradsharding.errors.reason import Reason
 
 
 @pytest.fixture

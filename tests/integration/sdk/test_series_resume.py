@@ -9,13 +9,13 @@ from support.series_kit import POINTER, fill, pointer, series, typed
 from support.server_step_rounds import loaded, put
 from support.snapshots import restore, snapshot
 
+from gradsharding._coordinator.series.history import committed, round_spec
+from gradsharding._coordinator.series.outcomes import RoundOutcomes
+from gradsharding._coordinator.series.progress import SeriesProgress
+from gradsharding._coordinator.series.ranking.value import Best
 from gradsharding.api.series import parse_series
 from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.formats.metadata.metrics import METRICS, encoded
-from gradsharding.series.history import committed, round_spec
-from gradsharding.series.outcomes import RoundOutcomes
-from gradsharding.series.progress import SeriesProgress
-from gradsharding.series.ranking.value import Best
 
 TEMPLATE = series()["spec"]["template"]
 FASTER = {"aggregation": {"method": "FedAdam", "serverLearningRate": 0.5}}

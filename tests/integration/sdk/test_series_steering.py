@@ -10,11 +10,11 @@ from support.memory_store import MemoryStore
 from support.round_kit import keys_under, tensors, upload
 from support.series_kit import fill, outputs, pointer, send_loss, series
 
+from gradsharding._tools.reports.report import SeriesReader
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import ALL_DISCARDED, parse_series
 from gradsharding.errors import ResourceError
-from gradsharding.sdk.inspection.report import SeriesReader
-from gradsharding.sdk.session.runtime import Runtime
 
 COLLECTING = SeriesState.COLLECTING
 

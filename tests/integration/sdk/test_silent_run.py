@@ -5,7 +5,7 @@ from support.member_series import UPDATES, members
 from support.operator_series import FEDAVG
 from support.series_kit import series
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 def document(policy):

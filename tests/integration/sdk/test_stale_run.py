@@ -11,14 +11,14 @@ from support.memory_store import MemoryStore
 from support.round_kit import SMALL, SOON
 from support.series_kit import fill, outputs, pointer, series
 
+from gradsharding._coordinator.series.outcomes import RoundOutcomes
+from gradsharding._coordinator.series.records import read_record
+from gradsharding._tools.running.rounds import run_on_platform
+from gradsharding._tools.running.series import SeriesCallbacks, execute_series
+from gradsharding._tools.session.progress import ProgressReporter
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.series import parse_series
 from gradsharding.errors import StoreRefused
-from gradsharding.sdk.rounds import run_on_platform
-from gradsharding.sdk.series import SeriesCallbacks, execute_series
-from gradsharding.sdk.session.progress import ProgressReporter
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.series.outcomes import RoundOutcomes
-from gradsharding.series.records import read_record
 
 TEMPLATE = {
     "aggregation": {"method": "FedAvg"},

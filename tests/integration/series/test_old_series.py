@@ -12,14 +12,14 @@ from support.memory_store import MemoryStore
 from support.old_series import BEST, OldSeries
 from support.stepped_series import model_key
 
+from gradsharding._coordinator.rounds.results import committed_manifest
+from gradsharding._coordinator.series.history import newest_near
+from gradsharding._coordinator.series.ranking.ranker import Ranker
+from gradsharding._coordinator.series.summary import commit_of, read_summary, write_summary
+from gradsharding._shared.documents.evaluation import read_record, record_key
+from gradsharding._tools.running.series_loop import SeriesRun
 from gradsharding.api.pointer import SeriesState
-from gradsharding.documents.evaluation import read_record, record_key
 from gradsharding.errors import StoreRefused
-from gradsharding.rounds.results import committed_manifest
-from gradsharding.sdk.series_loop import SeriesRun
-from gradsharding.series.history import newest_near
-from gradsharding.series.ranking.ranker import Ranker
-from gradsharding.series.summary import commit_of, read_summary, write_summary
 
 AGE = 150
 SOAK_AGE = 10_000

@@ -8,11 +8,11 @@ from support.memory_store import MemoryStore
 from support.old_series import BEST, OldSeries
 from support.stepped_series import model_key
 
+from gradsharding._coordinator.series.pointer.desired import Announcement
+from gradsharding._coordinator.series.summary import summary_key
+from gradsharding._shared.documents.evaluation import read_record, record_key
 from gradsharding.api.pointer import SeriesState
-from gradsharding.documents.evaluation import read_record, record_key
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.series.pointer.desired import Announcement
-from gradsharding.series.summary import summary_key
 
 AGE = 60
 

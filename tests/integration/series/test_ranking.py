@@ -8,14 +8,14 @@ from support.access_world import World, series
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key
 
+from gradsharding._coordinator.series.ranking.best import BestTracker
+from gradsharding._coordinator.series.ranking.ranker import Ranker
+from gradsharding._coordinator.series.ranking.replay import RECHECKED_MISSING
+from gradsharding._shared.documents.evaluation import Evaluation, ModelId, evaluation_key
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._tools.reports.report import SeriesReader
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.restarts import Restart
-from gradsharding.documents.evaluation import Evaluation, ModelId, evaluation_key
-from gradsharding.documents.manifest import Manifest
-from gradsharding.sdk.inspection.report import SeriesReader
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.series.ranking.best import BestTracker
-from gradsharding.series.ranking.ranker import Ranker
-from gradsharding.series.ranking.replay import RECHECKED_MISSING
 
 LOSS = {"metric": "loss", "mode": "Min"}
 

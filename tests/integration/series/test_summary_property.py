@@ -9,12 +9,17 @@ from support.access_world import POINTER, series
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key, update_key
 
-from gradsharding.documents.evaluation import Evaluation, ModelEvaluations, ModelId, record_key
-from gradsharding.series.history_limits import HistoryLimits
-from gradsharding.series.housekeeping.maintenance import Maintenance
-from gradsharding.series.progress import SeriesProgress
-from gradsharding.series.ranking.ranker import Ranker
-from gradsharding.series.summary import summary_key
+from gradsharding._coordinator.series.history_limits import HistoryLimits
+from gradsharding._coordinator.series.housekeeping.maintenance import Maintenance
+from gradsharding._coordinator.series.progress import SeriesProgress
+from gradsharding._coordinator.series.ranking.ranker import Ranker
+from gradsharding._coordinator.series.summary import summary_key
+from gradsharding._shared.documents.evaluation import (
+    Evaluation,
+    ModelEvaluations,
+    ModelId,
+    record_key,
+)
 
 SITES = ("a", "b", "c", "d")
 SMALL_LIMITS = HistoryLimits(min_rounds=1, first_piece=2, piece=5, prune_batch=3, max_groups=4)

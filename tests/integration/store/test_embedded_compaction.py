@@ -10,7 +10,7 @@ import threading
 from minio import Minio
 from support.e2e.waiting import wait_for
 
-from gradsharding.store.embedded import EmbeddedStore
+from gradsharding._shared.store.embedded import EmbeddedStore
 
 OBJECT_BYTES = 64 * 1024
 

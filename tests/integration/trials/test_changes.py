@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from support.trials import Desk
 
+from gradsharding._tools.session.arguments import UsageError
+from gradsharding._tools.session.series_file import SETTLE_SECONDS
 from gradsharding.client import load
 from gradsharding.numpy import save_update
-from gradsharding.sdk.session.arguments import UsageError
-from gradsharding.sdk.session.series_file import SETTLE_SECONDS
 from gradsharding.trials import TrialFailed, simulate
 
 pytestmark = pytest.mark.server

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
+from gradsharding._site.model_files.locating import locate
 from gradsharding.client import load
 from gradsharding.errors import ResourceError
 from gradsharding.formats.metadata.loaders import ORDER
-from gradsharding.model_files.locating import locate
 from gradsharding.numpy import save_update
 from gradsharding.trials import simulate
 

@@ -10,7 +10,7 @@ import cloudpickle
 import numpy as np
 import pytest
 
-from gradsharding.trials.workers.pool import worker_pool
+from gradsharding._tools.trials.workers.pool import worker_pool
 
 HELPERS = """
 import csv, dataclasses, enum, functools, logging, threading

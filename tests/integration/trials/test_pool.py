@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 from support.trials import PATIENCE, Desk
 
-from gradsharding.sdk.session.arguments import UsageError
-from gradsharding.trials.workers.pool import TaskFailed, worker_pool
-from gradsharding.trials.workers.seeding import seed_generators
+from gradsharding._tools.session.arguments import UsageError
+from gradsharding._tools.trials.workers.pool import TaskFailed, worker_pool
+from gradsharding._tools.trials.workers.seeding import seed_generators
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from gradsharding.trials import simulate
 
 
 def test_two_trials_run_at_once_without_the_embedded_store(tmp_path, monkeypatch):
-    monkeypatch.setitem(sys.modules, "gradsharding.store.embedded", None)
+    monkeypatch.setitem(sys.modules, "gradsharding._shared.store.embedded", None)
 
     def train(weights, site):
         import time

@@ -5,13 +5,13 @@ import shutil
 import numpy as np
 import pytest
 
-from gradsharding.sdk.inspection.plan import execute_plan
-from gradsharding.sdk.inspection.storage import series_storage, stored_sizes
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.sdk.session.runtime import Runtime
+from gradsharding._tools.plans.plan import execute_plan
+from gradsharding._tools.plans.storage import series_storage, stored_sizes
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.trials.folder import TrialFolder
+from gradsharding._tools.trials.trial_store import runtime_for, start_store
 from gradsharding.trials import simulate
-from gradsharding.trials.folder import TrialFolder
-from gradsharding.trials.trial_store import runtime_for, start_store
 
 
 def train(weights, site):

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gradsharding.verification import reference
+from gradsharding._tools.verification import reference
 
 ROOT = Path(__file__).parents[3]
 FLOWER = ROOT / ".venv-flower"

@@ -13,10 +13,10 @@ SHARED = (
 
 
 def test_verify_loads_no_product_arithmetic():
-    script = "import sys, gradsharding.verification.verify; print(*sys.modules)"
+    script = "import sys, gradsharding._tools.verification.verify; print(*sys.modules)"
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     )
     loaded = done.stdout.split()
-    assert "gradsharding.verification.quantized" in loaded
+    assert "gradsharding._tools.verification.quantized" in loaded
     assert [name for name in loaded if name.startswith(SHARED)] == []

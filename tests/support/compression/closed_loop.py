@@ -4,13 +4,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gradsharding.client.series.compression_checks.checks import CompressionChecks
-from gradsharding.client.series.state_folder import StateFolder
+from gradsharding._site.federation.compression_checks.checks import CompressionChecks
+from gradsharding._site.federation.state_folder import StateFolder
+from gradsharding._site.model_files import floats
+from gradsharding._site.model_files.compressing import DeltaRules
+from gradsharding._site.model_files.writing import TensorToWrite
 from gradsharding.formats.metadata.encoding import chosen_encodings
 from gradsharding.formats.tensor_roles import statistics
-from gradsharding.model_files import floats
-from gradsharding.model_files.compressing import DeltaRules
-from gradsharding.model_files.writing import TensorToWrite
 from gradsharding_reducer.task import QUANTIZATIONS
 
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 import safetensors.numpy
 
+from gradsharding._tools.demo.training import Examples, Schedule, train
 from gradsharding.client import Federation, TooLate
-from gradsharding.demo.training import Examples, Schedule, train
 
 SCHEDULE = Schedule(epochs=1, batch=16, rate=0.1)
 POLL_SECONDS = 0.5

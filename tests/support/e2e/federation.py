@@ -11,8 +11,8 @@ from minio import Minio
 from minio.error import S3Error
 from support.round_kit import mean
 
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
 MIB = 1 << 20
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gradsharding.verification import reference
+from gradsharding._tools.verification import reference
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
 from gradsharding_reducer.quantization import dequantize, quantize
 from gradsharding_reducer.reduce import reduce

@@ -9,7 +9,7 @@ from support.memory_content import md5
 from support.strict_s3.front import StrictS3
 from support.strict_s3.messages import Response, error
 
-from gradsharding.store import Completion
+from gradsharding._shared.store import Completion
 
 _METADATA = "x-amz-meta-"
 

@@ -2,8 +2,8 @@
 
 from support.strict_s3.front import StrictS3
 
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
 
 class StrictStore(StrictS3):

@@ -7,14 +7,14 @@ import yaml
 from crd.manifests import MINIMAL, keyed, manifest, members, secure
 from crd.series_manifests import MASKED, SERIES
 
+from gradsharding._coordinator.series.records import immutable_fields, settings_of
+from gradsharding._tools.session.resources import read_resource
 from gradsharding.api.members import Member
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.api.spec import load_round, parse_round
 from gradsharding.errors import ResourceError
 from gradsharding.formats import FORMATS
 from gradsharding.formats.names import member_of
-from gradsharding.sdk.session.resources import read_resource
-from gradsharding.series.records import immutable_fields, settings_of
 
 
 def series_named(name):

@@ -9,14 +9,14 @@ import yaml
 from support.round_kit import manifest
 from support.series_kit import series
 
+from gradsharding._tools.session.arguments import VARIABLE, secret_for
+from gradsharding._tools.session.connections import certificates, credentials, open_client
+from gradsharding._tools.session.resources import read_resource
+from gradsharding._tools.session.store_options import StoreOptions
 from gradsharding.api.files.resource_file import resource_in_mapping, resource_in_yaml
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.api.spec import load_round, parse_round
 from gradsharding.errors import ResourceError, StoreRefused
-from gradsharding.sdk.session.arguments import VARIABLE, secret_for
-from gradsharding.sdk.session.connections import certificates, credentials, open_client
-from gradsharding.sdk.session.resources import read_resource
-from gradsharding.sdk.session.store_options import StoreOptions
 
 PASSWORD = "hunter2" * 6
 NOISY = {

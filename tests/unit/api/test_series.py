@@ -19,10 +19,10 @@ from hypothesis import strategies as st
 from support.pointer_schema import SCHEMA, check_pointer
 from support.series_kit import series
 
+from gradsharding._coordinator.series.records import immutable_fields, settings_of, with_settings
 from gradsharding.api.pointer import MAX_UNUSABLE, Model, Pointer, SeriesState, digest_of
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.errors import ResourceError
-from gradsharding.series.records import immutable_fields, settings_of, with_settings
 
 FEDAVG = {"aggregation": {}, "output": {"bucket": "b-1", "key": "{round}.safetensors"}}
 

@@ -20,8 +20,8 @@ from support.round_fixtures import bucket, platform, store
 from support.round_kit import PREFIX, make_round, output_tensors, run
 
 from gradsharding import sdk
+from gradsharding._tools.custom_methods.method_file import declare
 from gradsharding.cli import main
-from gradsharding.custom_methods.method_file import declare
 from gradsharding.errors import UpdateError
 from gradsharding_reducer.custom.declaration import FILE_VARIABLE
 

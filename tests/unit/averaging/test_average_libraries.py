@@ -9,10 +9,10 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from gradsharding import sdk
+from gradsharding._tools.session.arguments import UsageError
 from gradsharding.cli import main
 from gradsharding.errors import UpdateError
 from gradsharding.formats.differences import difference
-from gradsharding.sdk.session.arguments import UsageError
 
 OUTPUT = "out.safetensors"
 T5_BIAS = "decoder.block.0.layer.1.EncDecAttention.relative_attention_bias.weight"

@@ -11,10 +11,10 @@ from support.encoded_updates import encoded_checkpoint
 from support.round_fixtures import bucket, store
 
 from gradsharding import sdk
+from gradsharding._tools.averaging.average import AverageRequest, execute_average
+from gradsharding._tools.averaging.destination import LocalDestination
 from gradsharding.cli import main
 from gradsharding.errors import UpdateError
-from gradsharding.sdk.averaging import AverageRequest, execute_average
-from gradsharding.sdk.destination import LocalDestination
 
 __all__ = ["bucket", "store"]
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from gradsharding._tools.trials.assignments import repeats_untrimmed, spell_assignments
 from gradsharding.cli.assignments import misread_settings, parse_assignments
-from gradsharding.trials.assignments import repeats_untrimmed, spell_assignments
 
 
 @pytest.mark.parametrize(

@@ -12,12 +12,12 @@ from support.gateway_responses import NGINX_NO_ROUTE, NGINX_OWN_404, NGINX_STRIP
 from support.scripted_server import Reply, passed_on, refusal, serving
 from support.series_kit import series
 
-from gradsharding.sdk.inspection.gateway import site_checks
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.store.checks import Bench, Broken, Result, examine
-from gradsharding.store.wire.connections import Connections
-from gradsharding.store.wire.retry import RetryPolicy
-from gradsharding.store.wire.tls import context_from_pem
+from gradsharding._shared.store.checks import Bench, Broken, Result, examine
+from gradsharding._shared.store.wire.connections import Connections
+from gradsharding._shared.store.wire.retry import RetryPolicy
+from gradsharding._shared.store.wire.tls import context_from_pem
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.setup.gateway import site_checks
 
 MIB = 1 << 20
 MODEL = "digits/0.safetensors"

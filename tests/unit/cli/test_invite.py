@@ -10,14 +10,14 @@ import urllib3
 from support.fake_minio import EXTRACTION, TRAILER, as_minio
 from support.series_kit import series
 
+from gradsharding._coordinator.members.keeper import AccessKeeper
+from gradsharding._shared.documents.invitation import Invitation, Revocation, parse_access
+from gradsharding._shared.store.checks import Bench
+from gradsharding._shared.store.credentials import Credentials
+from gradsharding._shared.store.wire.connections import redact_signed_urls
+from gradsharding._shared.store.wire.error_mapping import rejection_error, unreachable_error
 from gradsharding.api.series import parse_series
-from gradsharding.documents.invitation import Invitation, Revocation, parse_access
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.members.keeper import AccessKeeper
-from gradsharding.store.checks import Bench
-from gradsharding.store.credentials import Credentials
-from gradsharding.store.wire.connections import redact_signed_urls
-from gradsharding.store.wire.error_mapping import rejection_error, unreachable_error
 
 
 @pytest.fixture

@@ -17,16 +17,16 @@ from support.series_kit import series as series_resource
 from support.sized_series import ELEMENTS, PLAIN, SizedSeries, tensors_of
 from support.stepped_series import POINTER, model_key
 
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES
+from gradsharding._shared.documents.site_failure import FAILURE_VARIABLE
+from gradsharding._site.federation.state_folder import StateFolder
+from gradsharding._site.joining.disk_space import Shortage, find_shortage, occupied_bytes
+from gradsharding._site.joining.preflight import Preflight
+from gradsharding._site.joining.workspace import STATE, Workspace
+from gradsharding._site.needs import SeriesKind, SiteNeeds, site_needs
 from gradsharding.api.pointer import Pointer, SeriesState, Validation
-from gradsharding.client.series.state_folder import StateFolder
-from gradsharding.documents.site_failure import FAILURE_VARIABLE
 from gradsharding.errors import UpdateError
 from gradsharding.formats.selection import TensorPatterns
-from gradsharding.joining.disk_space import Shortage, find_shortage, occupied_bytes
-from gradsharding.joining.preflight import Preflight
-from gradsharding.joining.workspace import STATE, Workspace
-from gradsharding.platforms.aws_lambda.prices import PRICES
-from gradsharding.site_needs import SeriesKind, SiteNeeds, site_needs
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs sparse files and /dev")
 

@@ -7,13 +7,13 @@ import pytest
 from support.memory_store import MemoryStore
 from support.stepped_series import SteppedSeries
 
+from gradsharding._site.joining.command.trainer import CommandScorer, CommandTrainer
+from gradsharding._site.joining.loop import JoinLoop
+from gradsharding._site.joining.options import JoinOptions
+from gradsharding._site.joining.workspace import STATE, Workspace
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli.commands.client.site_display import SiteDisplay
 from gradsharding.client import Federation
-from gradsharding.joining.command.trainer import CommandScorer, CommandTrainer
-from gradsharding.joining.loop import JoinLoop
-from gradsharding.joining.options import JoinOptions
-from gradsharding.joining.workspace import STATE, Workspace
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the trainer is a shell script")
 

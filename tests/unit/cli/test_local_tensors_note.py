@@ -5,8 +5,8 @@ import json
 import pytest
 from support.stepped_series import SteppedSeries, model_key
 
-from gradsharding.documents.local_tensors import describe_local_tensors
-from gradsharding.documents.manifest import Manifest
+from gradsharding._shared.documents.local_tensors import describe_local_tensors
+from gradsharding._shared.documents.manifest import Manifest
 
 
 @pytest.mark.parametrize("excluded", [["b"], []])

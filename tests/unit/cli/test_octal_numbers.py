@@ -7,8 +7,8 @@ import yaml
 from support.round_kit import manifest, tensors, upload
 from support.series_kit import fill, series
 
+from gradsharding._tools.session.resources import read_resource
 from gradsharding.api.spec import load_round
-from gradsharding.sdk.session.resources import read_resource
 
 
 def with_deadline(written, resource=None):

@@ -5,10 +5,10 @@ import yaml
 from support.round_kit import manifest, tensors, upload
 from support.series_kit import series
 
+from gradsharding._shared.store.endpoint import region_warnings
+from gradsharding._tools.session.resources import read_resource
 from gradsharding.api.spec import parse_round
 from gradsharding.errors import ModelWarning
-from gradsharding.sdk.session.resources import read_resource
-from gradsharding.store.endpoint import region_warnings
 
 FRANKFURT = "https://s3.eu-central-1.amazonaws.com"
 

@@ -4,7 +4,7 @@ import sys
 
 from support.e2e.waiting import wait_for
 
-from gradsharding.trials.processes import Launch, LoggedProcess
+from gradsharding._tools.trials.processes import Launch, LoggedProcess
 
 SCRIPT = """
 import warnings

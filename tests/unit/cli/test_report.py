@@ -6,9 +6,9 @@ import pytest
 from support.html_page import Page
 from support.round_kit import OUTPUT, PREFIX, tensors, upload
 
-from gradsharding.cli.ui.report_page import page
-from gradsharding.documents.manifest import Manifest
-from gradsharding.documents.shapes import DocumentError
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._shared.documents.shapes import DocumentError
+from gradsharding.cli.reports.report_page import page
 
 
 def fill(bucket, count=3):

@@ -2,16 +2,16 @@
 
 import pytest
 
-from gradsharding.cli.comparing.functions import FunctionNames
-from gradsharding.cli.comparing.runs import Run
-from gradsharding.cli.comparing.seeds import group_by_seed
-from gradsharding.cli.comparing.tables import settings_table
+from gradsharding._tools.reports.report import RoundSummary, SeriesReport
+from gradsharding._tools.reports.settings import SettingsPeriod
+from gradsharding._tools.trials.fingerprints.taking import take_fingerprint
+from gradsharding._tools.trials.fingerprints.versions import Version, add_version, read_versions
+from gradsharding._tools.trials.folder import TrialFolder, TrialRecord
+from gradsharding.cli.reports.comparing.functions import FunctionNames
+from gradsharding.cli.reports.comparing.runs import Run
+from gradsharding.cli.reports.comparing.seeds import group_by_seed
+from gradsharding.cli.reports.comparing.tables import settings_table
 from gradsharding.sdk import UsageError
-from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
-from gradsharding.sdk.inspection.settings import SettingsPeriod
-from gradsharding.trials.fingerprints.taking import take_fingerprint
-from gradsharding.trials.fingerprints.versions import Version, add_version, read_versions
-from gradsharding.trials.folder import TrialFolder, TrialRecord
 
 
 def trainer(lr=0.1, repeat=0, data_seed=0):

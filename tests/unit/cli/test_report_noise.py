@@ -5,10 +5,10 @@ from support.resumed_series import run
 from support.role_models import NOISE
 from support.series_kit import fill, series
 
+from gradsharding._tools.reports.report import execute_report
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.series import parse_series
-from gradsharding.cli.ui.series_table import overview
-from gradsharding.sdk.inspection.report import execute_report
-from gradsharding.sdk.session.runtime import Runtime
+from gradsharding.cli.reports.series_table import overview
 
 
 @pytest.mark.parametrize(

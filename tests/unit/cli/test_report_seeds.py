@@ -4,13 +4,13 @@ import re
 
 import pytest
 
-from gradsharding.cli.comparing.page import comparison_page
-from gradsharding.cli.comparing.runs import Run
-from gradsharding.cli.comparing.seeds import group_by_seed
-from gradsharding.cli.comparing.tables import seed_table
-from gradsharding.cli.ui import charts
-from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
-from gradsharding.sdk.inspection.settings import SettingsPeriod
+from gradsharding._tools.reports.report import RoundSummary, SeriesReport
+from gradsharding._tools.reports.settings import SettingsPeriod
+from gradsharding.cli.reports import charts
+from gradsharding.cli.reports.comparing.page import comparison_page
+from gradsharding.cli.reports.comparing.runs import Run
+from gradsharding.cli.reports.comparing.seeds import group_by_seed
+from gradsharding.cli.reports.comparing.tables import seed_table
 
 
 def run(name, seed, losses=(1.0,), lr=0.1, setting="sampling.seed"):

@@ -11,8 +11,8 @@ from support.memory_store import MemoryStore
 from support.series_kit import series as resource
 from support.stepped_series import model_key
 
+from gradsharding._shared.secure.model_digest import model_digest
 from gradsharding.api.series import parse_series
-from gradsharding.secure.model_digest import model_digest
 
 CONFIG_HASH = hashlib.sha256(b"{}").hexdigest()
 TENSORS = [("b", "F32", [4]), ("steps", "I64", [1]), ("w", "F32", [128, 256])]

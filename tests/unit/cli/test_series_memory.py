@@ -10,12 +10,12 @@ from support import series_kit
 from support.access_world import series
 from support.long_history import write_history
 
+from gradsharding._tools.reports.report import execute_report, report_json
+from gradsharding._tools.running.series import execute_series
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.series import parse_series
 from gradsharding.cli.running_series import series_callbacks
 from gradsharding.cli.wiring import Wiring
-from gradsharding.sdk.inspection.report import execute_report, report_json
-from gradsharding.sdk.series import execute_series
-from gradsharding.sdk.session.runtime import Runtime
 
 ROUNDS = 40
 MEMBERS = [f"site-{index}" for index in range(150)]

@@ -2,9 +2,9 @@
 
 import pytest
 
+from gradsharding._site.federation.participation import RoundCounts
+from gradsharding._site.joining.events import Totals, UpdateUploaded
 from gradsharding.cli.commands.client.site_display import SiteDisplay
-from gradsharding.client.series.participation import RoundCounts
-from gradsharding.joining.events import Totals, UpdateUploaded
 
 
 @pytest.mark.parametrize("is_evaluator", [False, True])

@@ -8,9 +8,9 @@ import safetensors.numpy
 from support.round_kit import upload
 from support.series_kit import series
 
+from gradsharding._tools.plans.storage import RoundBytes, series_storage, stored_sizes
+from gradsharding._tools.trials.disk_space import space_warning
 from gradsharding.api.series import parse_series
-from gradsharding.sdk.inspection.storage import RoundBytes, series_storage, stored_sizes
-from gradsharding.trials.disk_space import space_warning
 
 MODEL = {"w": np.zeros(250_000, "f4")}
 SIZES = RoundBytes(update=100, output=10, model=1)

@@ -5,15 +5,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradsharding.cli.ui.live import showing_series
-from gradsharding.cli.ui.series_table import incomplete_rows
-from gradsharding.reason.rejection_code import CHANGED_WHILE_READ
-from gradsharding.rounds.participation import ABSENT, Participation
-from gradsharding.sdk.inspection.report import RoundSummary, SecureSummary, SeriesReport
-from gradsharding.trials import stalls
-from gradsharding.trials.job import NO_DEADLINE
-from gradsharding.trials.sites.as_processes import ProcessSites
-from gradsharding.watching.watcher import Snapshot
+from gradsharding._coordinator.rounds.participation import ABSENT, Participation
+from gradsharding._tools.reports.report import RoundSummary, SecureSummary, SeriesReport
+from gradsharding._tools.trials import stalls
+from gradsharding._tools.trials.job import NO_DEADLINE
+from gradsharding._tools.trials.sites.as_processes import ProcessSites
+from gradsharding._tools.watching.watcher import Snapshot
+from gradsharding.cli.live import showing_series
+from gradsharding.cli.reports.series_table import incomplete_rows
+from gradsharding.errors.reason.rejection_code import CHANGED_WHILE_READ
 
 
 def report_of(*rounds):

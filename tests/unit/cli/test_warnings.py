@@ -7,9 +7,9 @@ from support.html_page import Page
 from support.role_models import CLIPPING, changes, fill
 from support.round_kit import document, spec
 
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Finished
-from gradsharding.sdk.session.results import round_result
+from gradsharding._coordinator.rounds.state.step import Finished
+from gradsharding._tools.session.results import round_result
+from gradsharding.errors.reason import Reason
 
 
 def test_round_reports_the_same_warning_everywhere(bucket, command, round_file, tmp_path):

@@ -7,15 +7,15 @@ import pytest
 from support.long_history import add_round
 from support.series_kit import series
 
+from gradsharding._tools.reports import report
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.watching.scalars import ExportFailed, scalars_of
+from gradsharding._tools.watching.watcher import Snapshot
 from gradsharding.api.series import parse_series
 from gradsharding.cli.commands.watch import _Outputs
-from gradsharding.cli.ui.live import showing_series, view
-from gradsharding.cli.ui.long_history import TERMINAL_ROUNDS
+from gradsharding.cli.live import showing_series, view
+from gradsharding.cli.reports.long_history import TERMINAL_ROUNDS
 from gradsharding.sdk import Outlier
-from gradsharding.sdk.inspection import report
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.watching.scalars import ExportFailed, scalars_of
-from gradsharding.watching.watcher import Snapshot
 
 MEMBERS = [f"site-{index}" for index in range(200)]
 LOSSES = dict.fromkeys(MEMBERS, 1.0) | {"site-3": 2.0}

@@ -5,16 +5,16 @@ import time
 import pytest
 from support.watched_series import WatchedSeries
 
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._coordinator.series.pointer.desired import Announcement
+from gradsharding._coordinator.series.session import SeriesSession
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.session.series_file import SeriesFile
+from gradsharding._tools.watching.watcher import Watcher
 from gradsharding.api.pointer import SeriesState
-from gradsharding.cli.ui.live import facts, view
+from gradsharding.cli.live import facts, view
 from gradsharding.errors import StoreRefused
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.sdk.session.series_file import SeriesFile
-from gradsharding.series.access import MemberServices
-from gradsharding.series.pointer.desired import Announcement
-from gradsharding.series.session import SeriesSession
-from gradsharding.watching.watcher import Watcher
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from importlib.util import find_spec
 import pytest
 from support.watched_series import WatchedSeries
 
-from gradsharding.watching.scalars import Scalar
+from gradsharding._tools.watching.scalars import Scalar
 
 pytestmark = [
     pytest.mark.skipif(
@@ -142,14 +142,14 @@ def export_two_series(start_export):
 
 
 def test_tensorboard_keeps_two_series_of_one_name_apart(tmp_path):
-    from gradsharding.watching.tensorboard_export import TensorBoardExport
+    from gradsharding._tools.watching.tensorboard_export import TensorBoardExport
 
     export_two_series(lambda: TensorBoardExport(tmp_path / "digits"))
     assert tensorboard_curves(tmp_path) == {"digits": [600, 300, 200], "digits_2": [1200, 600, 400]}
 
 
 def test_mlflow_keeps_two_series_of_one_name_and_key_apart(tmp_path):
-    from gradsharding.watching.mlflow_export import MlflowExport
+    from gradsharding._tools.watching.mlflow_export import MlflowExport
 
     uri = (tmp_path / "mlruns").as_uri()
     export_two_series(lambda: MlflowExport(uri, "digits", "federation/{round}.safetensors"))
@@ -158,7 +158,7 @@ def test_mlflow_keeps_two_series_of_one_name_and_key_apart(tmp_path):
 
 
 def test_mlflow_has_one_run_for_a_series_that_failed_without_values(tmp_path):
-    from gradsharding.watching.mlflow_export import MlflowExport
+    from gradsharding._tools.watching.mlflow_export import MlflowExport
 
     uri = (tmp_path / "mlruns").as_uri()
     for _ in range(2):

@@ -6,14 +6,14 @@ import pytest
 from support.series_kit import POINTER, pointer
 from support.watched_series import WatchedSeries
 
+from gradsharding._coordinator.series.restart_record import write_restarts
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.session.series_file import SeriesFile
+from gradsharding._tools.watching.watcher import Watcher
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.restarts import Restart, Restarts
-from gradsharding.cli.ui.live import view
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.sdk.session.series_file import SeriesFile
-from gradsharding.series.restart_record import write_restarts
-from gradsharding.watching.watcher import Watcher
+from gradsharding.cli.live import view
 
 
 def test_watch_does_not_end_while_the_series_is_held(bucket, command, tmp_path):

@@ -8,13 +8,13 @@ from support.round_kit import tensors
 from support.series_kit import POINTER, pointer
 from support.watched_series import WatchedSeries
 
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.session.series_file import SeriesFile
+from gradsharding._tools.watching.watcher import Watcher
 from gradsharding.api.pointer import SeriesState
-from gradsharding.cli.ui.live import facts, view
+from gradsharding.cli.live import facts, view
 from gradsharding.errors import StoreRefused
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.sdk.session.series_file import SeriesFile
-from gradsharding.watching.watcher import Watcher
 
 KEY = "digits/2/updates/north.safetensors"
 

@@ -15,14 +15,14 @@ from support.encoded_updates import (
     packed,
 )
 
+from gradsharding._site.federation.local_update import local_update
+from gradsharding._site.model_files.compressing import DeltaRules, encode_delta
+from gradsharding._site.model_files.deltas import NonFiniteDelta
+from gradsharding._site.model_files.filesystem import replacing
+from gradsharding._site.model_files.floats import TILE
+from gradsharding._site.model_files.locating import locate
 from gradsharding.client import load
-from gradsharding.client.series.local_update import local_update
 from gradsharding.errors import ModelWarning, UpdateError
-from gradsharding.model_files.compressing import DeltaRules, encode_delta
-from gradsharding.model_files.deltas import NonFiniteDelta
-from gradsharding.model_files.filesystem import replacing
-from gradsharding.model_files.floats import TILE
-from gradsharding.model_files.locating import locate
 from gradsharding.numpy import load_aggregate, save_update
 
 FLOATS = [np.float16, BF16, np.float32, np.float64]

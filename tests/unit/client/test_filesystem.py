@@ -16,17 +16,10 @@ import pytest
 import safetensors.numpy
 from support.memory_store import MemoryStore
 
-from gradsharding.client import UrlAccess, UrlSet, download, load
-from gradsharding.client.connection.parallel import run_all
-from gradsharding.client.objects.file_names import ends_with_separator, file_name_problem
-from gradsharding.client.secure.ledger import Ledger
-from gradsharding.client.series.state_folder import StateFolder
-from gradsharding.client.sources.content import FileContent
-from gradsharding.client.sources.model_folder import find_model
-from gradsharding.client.sources.npz import convert_npz
-from gradsharding.documents.urls import Read
-from gradsharding.errors import ResourceError, StoreRefused
-from gradsharding.model_files.filesystem import (
+from gradsharding._shared.documents.urls import Read
+from gradsharding._site.federation.secure.ledger import Ledger
+from gradsharding._site.federation.state_folder import StateFolder
+from gradsharding._site.model_files.filesystem import (
     LockHeld,
     best_available_lock,
     exclusive_lock,
@@ -34,10 +27,17 @@ from gradsharding.model_files.filesystem import (
     remove_path,
     replace_file,
 )
+from gradsharding._site.transport.connection.parallel import run_all
+from gradsharding._site.transport.objects.file_names import ends_with_separator, file_name_problem
+from gradsharding._site.transport.sources.content import FileContent
+from gradsharding._site.transport.sources.model_folder import find_model
+from gradsharding._site.transport.sources.npz import convert_npz
+from gradsharding.client import UrlAccess, UrlSet, download, load
+from gradsharding.errors import ResourceError, StoreRefused
 
 FORKING_HOLDER = """
 import os, pathlib, sys
-from gradsharding.model_files.filesystem import exclusive_lock
+from gradsharding._site.model_files.filesystem import exclusive_lock
 with exclusive_lock(pathlib.Path(sys.argv[1])):
     if os.fork() == 0:
         sys.exit()  # this child leaves the block

@@ -8,13 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from gradsharding._site.joining.command.run_files import TrainingFiles
+from gradsharding._site.joining.workspace import Workspace
+from gradsharding._site.model_files.locating import locate
+from gradsharding._site.model_files.mapped import load
+from gradsharding._site.model_files.reading import stored_tensors
+from gradsharding._site.model_files.writing import TensorToWrite, write_update
 from gradsharding.errors import UpdateError
-from gradsharding.joining.command.run_files import TrainingFiles
-from gradsharding.joining.workspace import Workspace
-from gradsharding.model_files.locating import locate
-from gradsharding.model_files.mapped import load
-from gradsharding.model_files.reading import stored_tensors
-from gradsharding.model_files.writing import TensorToWrite, write_update
 from gradsharding.numpy import load_aggregate, save_update
 
 

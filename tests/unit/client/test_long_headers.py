@@ -13,20 +13,20 @@ from support.round_kit import OUTPUT, PREFIX, make_round, run
 from support.stepped_series import model_key, update_key
 from support.sweeps import soak
 
+from gradsharding._coordinator.planning.outputs.output_header import padded
+from gradsharding._site.model_files.compressing import DeltaRules, encode_delta
+from gradsharding._site.model_files.locating import locate, read_header
+from gradsharding._site.transport.objects.receiving import Source
+from gradsharding._site.transport.objects.shard_layout import read_stored_header
+from gradsharding._site.transport.sources.content import FileContent, check_update
+from gradsharding._site.transport.sources.shards import OpenFiles, open_shards
+from gradsharding._tools.verification.verify import verify
 from gradsharding.client import load
-from gradsharding.client.objects.receiving import Source
-from gradsharding.client.objects.shard_layout import read_stored_header
-from gradsharding.client.sources.content import FileContent, check_update
-from gradsharding.client.sources.shards import OpenFiles, open_shards
 from gradsharding.errors import UpdateError
 from gradsharding.formats import HEADER_LIMIT, MODEL_HEADER_LIMIT, safetensors
 from gradsharding.formats.json_text import MAX_BRACKETS
 from gradsharding.formats.metadata.patch import PatchTarget, describe
 from gradsharding.formats.names import INDEX_NAME
-from gradsharding.model_files.compressing import DeltaRules, encode_delta
-from gradsharding.model_files.locating import locate, read_header
-from gradsharding.planning.outputs.output_header import padded
-from gradsharding.verification.verify import verify
 
 TENSORS = [("w", "F32", (2,))]
 DATA = np.array([1, 2], np.float32).tobytes()

@@ -8,12 +8,17 @@ import pytest
 from safetensors.numpy import load_file, save_file
 from support.masks import add_streams
 
-from gradsharding.client.series.local_update import local_update
+from gradsharding._site.federation.local_update import local_update
+from gradsharding._site.model_files.compressing import DeltaRules
+from gradsharding._site.model_files.masking import (
+    Scale,
+    ValueOutOfRange,
+    pair_tensors,
+    write_masked,
+)
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.masked import MASKED
-from gradsharding.model_files.compressing import DeltaRules
-from gradsharding.model_files.masking import Scale, ValueOutOfRange, pair_tensors, write_masked
 from gradsharding_reducer.masks import Stream
 
 SCALE = Scale(weight=3, total_weight=4, range=8.0)

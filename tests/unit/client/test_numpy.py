@@ -11,11 +11,11 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from gradsharding.client.sources.npz import convert_npz
+from gradsharding._site.model_files.left_out import collected_warnings
+from gradsharding._site.model_files.locating import locate
+from gradsharding._site.model_files.mapped import load
+from gradsharding._site.transport.sources.npz import convert_npz
 from gradsharding.errors import ModelWarning, UpdateError
-from gradsharding.model_files.left_out import collected_warnings
-from gradsharding.model_files.locating import locate
-from gradsharding.model_files.mapped import load
 from gradsharding.numpy import load_aggregate, save_update
 
 

@@ -9,10 +9,10 @@ import pytest
 from safetensors.numpy import load_file, save_file
 from support.sharded_folders import save_shards
 
+from gradsharding._site.model_files.locating import locate
+from gradsharding._site.model_files.overlay import overlay
+from gradsharding._site.model_files.reading import stored_tensors
 from gradsharding.client import load
-from gradsharding.model_files.locating import locate
-from gradsharding.model_files.overlay import overlay
-from gradsharding.model_files.reading import stored_tensors
 
 MODEL = {"body": np.arange(6, dtype="f4"), "head": np.zeros(3, "f4"), "steps": np.array([1])}
 

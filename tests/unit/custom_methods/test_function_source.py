@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from IPython.core.compilerop import CachingCompiler
 
-from gradsharding.custom_methods.function_source import source_of
+from gradsharding._tools.custom_methods.function_source import source_of
+from gradsharding._tools.trials.user_code.ownership import is_own
 from gradsharding.errors import ResourceError
-from gradsharding.trials.user_code.ownership import is_own
 from gradsharding_reducer.custom.loading import run_source
 
 DELTAS = np.array([[1.0, -8.0], [3.0, 2.0]])

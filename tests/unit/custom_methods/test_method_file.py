@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from support.custom_rounds import EXAMPLES, write_method
 
-from gradsharding.custom_methods.method_file import declare, file_for
+from gradsharding._tools.custom_methods.method_file import declare, file_for
 from gradsharding.errors import ResourceError
 from gradsharding_reducer.custom.calling import Caller, Columns
 from gradsharding_reducer.custom.declaration import MethodError, Sites, read_function

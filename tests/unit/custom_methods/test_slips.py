@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from support.custom_rounds import EVERYTHING, EXAMPLES, write_method
 
-from gradsharding.custom_methods.made_up import MadeUpRound
-from gradsharding.custom_methods.method_file import declare
-from gradsharding.custom_methods.slips import find_slips
+from gradsharding._tools.custom_methods.made_up import MadeUpRound
+from gradsharding._tools.custom_methods.method_file import declare
+from gradsharding._tools.custom_methods.slips import find_slips
 from gradsharding_reducer.custom.loading import load
 
 CORRECT = Path(__file__).parents[2] / "support" / "correct_methods.py"

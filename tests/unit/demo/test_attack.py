@@ -4,9 +4,9 @@ import math
 
 import numpy as np
 
-from gradsharding.demo import training
-from gradsharding.demo.attack import CLIPPED, METHODS, Attack, reverse_update
-from gradsharding.verification import reference
+from gradsharding._tools.demo import training
+from gradsharding._tools.demo.attack import CLIPPED, METHODS, Attack, reverse_update
+from gradsharding._tools.verification import reference
 
 SMALL = Attack(rounds=4)
 

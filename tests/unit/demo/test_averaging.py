@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from gradsharding.demo import averaging
-from gradsharding.demo.federation import check_mean
+from gradsharding._tools.demo import averaging
+from gradsharding._tools.demo.federation import check_mean
 from gradsharding.errors import RoundFailed
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from gradsharding.demo.attack import METHODS, NO_ATTACK
-from gradsharding.demo.federation import Accuracies
-from gradsharding.demo.figure import draw, draw_attack, spread_labels
+from gradsharding._tools.demo.attack import METHODS, NO_ATTACK
+from gradsharding._tools.demo.federation import Accuracies
+from gradsharding._tools.demo.figure import draw, draw_attack, spread_labels
 
 
 def test_accuracy_plot_is_a_png(tmp_path):

@@ -19,10 +19,10 @@ from support.round_kit import (
     upload,
 )
 
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.execution.functions import check_usable
-from gradsharding.platforms.base import DiskFailed, TimedOut
-from gradsharding.reason import Reason
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.execution.functions import check_usable
+from gradsharding._coordinator.platforms.base import DiskFailed, TimedOut
+from gradsharding.errors.reason import Reason
 
 MODEL = {"key": "model.safetensors"}
 

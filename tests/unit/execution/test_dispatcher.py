@@ -20,19 +20,19 @@ from support.round_kit import (
     upload,
 )
 
-from gradsharding.errors import RoundFailed, StoreRefused
-from gradsharding.execution.driver import RoundDriver, make_dispatcher
-from gradsharding.platforms.base import (
+from gradsharding._coordinator.execution.driver import RoundDriver, make_dispatcher
+from gradsharding._coordinator.platforms.base import (
     FunctionFailed,
     OutOfMemory,
     Throttled,
     TimedOut,
     Unreachable,
 )
-from gradsharding.platforms.slots import Slots
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Calls, Intent
-from gradsharding.rounds.state.timing import Timing
+from gradsharding._coordinator.platforms.slots import Slots
+from gradsharding._coordinator.rounds.state.step import Calls, Intent
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding.errors import RoundFailed, StoreRefused
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.task import Outcome, ReduceResult
 
 

@@ -9,10 +9,10 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import NO_PAUSES, assert_mean, make_round, run, spec, tensors, upload
 from support.sleep_clock import Clock
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.execution.store_retries import STORE_TRIES
+from gradsharding._coordinator.rounds.state.step import Intent, RoundPhase
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.execution.store_retries import STORE_TRIES
-from gradsharding.rounds.state.step import Intent, RoundPhase
 
 
 def fill(bucket):

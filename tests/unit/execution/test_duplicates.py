@@ -26,14 +26,14 @@ from support.secure_kit import make_roster
 from support.secure_rounds import Coordinator, Sites, secure_spec
 from support.virtual_loop import VirtualLoop
 
-from gradsharding.execution.dispatcher import Dispatcher
-from gradsharding.execution.driver import make_dispatcher
-from gradsharding.execution.retries import Limits
-from gradsharding.platforms.aws_lambda.prices import measured_cost
-from gradsharding.platforms.base import FunctionFailed, OutOfMemory, Throttled
-from gradsharding.platforms.slots import Slots
-from gradsharding.rounds.rules.cleanup import remove_late
-from gradsharding.rounds.state.step import Calls, RoundPhase, Step
+from gradsharding._coordinator.execution.dispatcher import Dispatcher
+from gradsharding._coordinator.execution.driver import make_dispatcher
+from gradsharding._coordinator.execution.retries import Limits
+from gradsharding._coordinator.platforms.aws_lambda.prices import measured_cost
+from gradsharding._coordinator.platforms.base import FunctionFailed, OutOfMemory, Throttled
+from gradsharding._coordinator.platforms.slots import Slots
+from gradsharding._coordinator.rounds.rules.cleanup import remove_late
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase, Step
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.network.s3_client import RetryPolicy
 from gradsharding_reducer.reduce import reduce

@@ -11,14 +11,14 @@ from support.inline_platform import InlinePlatform
 from support.large_model import enlarge
 from support.round_kit import NO_PAUSES, make_round, spec, upload
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.execution.fit_check import FitCheck
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.rounds.forecast import Forecast
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase
 from gradsharding.cli.ui.display import Display, Lines
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.execution.fit_check import FitCheck
+from gradsharding.errors.reason import WarningCode
 from gradsharding.kube.rounds.status import RoundObservation, project
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.reason import WarningCode
-from gradsharding.rounds.forecast import Forecast
-from gradsharding.rounds.state.step import Calls, RoundPhase
 
 MODEL = "models/0.safetensors"
 

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from gradsharding.execution.retries import Limits, Pauses, ShardState, after
-from gradsharding.planning.sizing.memory import Sizing, lower
-from gradsharding.platforms.base import (
+from gradsharding._coordinator.execution.retries import Limits, Pauses, ShardState, after
+from gradsharding._coordinator.planning.sizing.memory import Sizing, lower
+from gradsharding._coordinator.platforms.base import (
     FunctionFailed,
     OutOfMemory,
     Throttled,

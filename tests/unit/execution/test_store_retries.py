@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from support.series_kit import series
 
+from gradsharding._coordinator.execution.store_retries import longest_outage, retry_until_reachable
 from gradsharding.api.series import parse_series
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.store_retries import longest_outage, retry_until_reachable
 
 DAY = 86_400
 

@@ -9,13 +9,13 @@ from support import sleep_clock
 from support.inline_platform import InlinePlatform
 from support.round_kit import NO_PAUSES, Clock, assert_mean, make_round, run, spec, tensors, upload
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.platforms.base import FunctionFailed, StoreFailed, TimedOut
+from gradsharding._coordinator.rounds.state.step import RoundPhase
+from gradsharding._shared.store import Completion
+from gradsharding._shared.store.wire.error_mapping import WriteFailed
 from gradsharding.errors import StoreNotWritable
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.platforms.base import FunctionFailed, StoreFailed, TimedOut
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import RoundPhase
-from gradsharding.store import Completion
-from gradsharding.store.wire.error_mapping import WriteFailed
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.task import Outcome, ReduceResult, Refusal, UrlKind
 
 

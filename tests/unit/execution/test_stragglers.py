@@ -4,7 +4,7 @@ from math import inf
 
 import pytest
 
-from gradsharding.execution.stragglers import Pace
+from gradsharding._coordinator.execution.stragglers import Pace
 
 SIZE = 1000
 

@@ -10,11 +10,15 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import MANY_PARTS, Clock, assert_mean, make_round, run, spec, tensors, upload
 from support.scripted_server import refusal
 
-from gradsharding.execution.task_budget import CredentialWatch, budget, budget_before_expiry
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Calls
-from gradsharding.store.credentials import Credentials
+from gradsharding._coordinator.execution.task_budget import (
+    CredentialWatch,
+    budget,
+    budget_before_expiry,
+)
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding._shared.store.credentials import Credentials
+from gradsharding.errors.reason import Reason
 
 TIMEOUT = 900
 LAMBDA_STARTUP = 120.0

@@ -22,9 +22,9 @@ from support.round_kit import (
     upload,
 )
 
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.execution.update_urls import UpdateUrls
-from gradsharding.rounds.state.step import Calls
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.execution.update_urls import UpdateUrls
+from gradsharding._coordinator.rounds.state.step import Calls
 from gradsharding_reducer.task import ReduceTask
 
 UPDATES = [f"{PREFIX}{number}.safetensors" for number in range(3)]

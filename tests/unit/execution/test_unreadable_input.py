@@ -22,16 +22,16 @@ from support.round_kit import (
     upload_checkpoint,
 )
 
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.platforms.reducer_errors import reported_failure
-from gradsharding.reason import Reason
-from gradsharding.rounds.rules.unreadable_input import (
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.platforms.reducer_errors import reported_failure
+from gradsharding._coordinator.rounds.rules.unreadable_input import (
     failed_input_in,
     with_advice,
     with_input_named,
 )
-from gradsharding.rounds.state.step import Calls
-from gradsharding.store.wire.error_mapping import unreachable_error
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding._shared.store.wire.error_mapping import unreachable_error
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.entrypoints.incoming import error_document
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import StoreFailure

@@ -10,12 +10,12 @@ from support.secure_kit import make_roster
 from support.secure_rounds import DEADLINE, Sites, secure_spec
 from support.virtual_loop import VirtualLoop
 
-from gradsharding.documents.sit_out import notice_for
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.execution.waker import LEAD_SECONDS, MAX_WAKES, Waker
+from gradsharding._coordinator.rounds.state.step import Calls, Intent, RoundPhase
+from gradsharding._shared.documents.sit_out import notice_for
+from gradsharding._shared.secure.phases import Phase
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.execution.waker import LEAD_SECONDS, MAX_WAKES, Waker
-from gradsharding.rounds.state.step import Calls, Intent, RoundPhase
-from gradsharding.secure.phases import Phase
 
 HOUR = 3600
 MODEL = "models/0.safetensors"

@@ -2,15 +2,15 @@
 
 import pytest
 
-from gradsharding.flower_apps.instructions import (
+from gradsharding._site.flower_apps.instructions import (
     Instructions,
     node_id,
     read_instructions,
     with_settings,
 )
-from gradsharding.joining.errors import SetupError
+from gradsharding._site.joining.errors import SetupError
+from gradsharding._tools.trials.flower.resuming import compare_configs
 from gradsharding.sdk import UsageError
-from gradsharding.trials.flower.resuming import compare_configs
 
 
 def instructions(*train):

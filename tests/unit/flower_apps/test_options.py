@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from gradsharding._site.flower_apps.project import read_app, spell_config
+from gradsharding._tools.trials.python.arguments import check_signatures
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.cli import main
 from gradsharding.errors import ResourceError
-from gradsharding.flower_apps.project import read_app, spell_config
 from gradsharding.sdk import UsageError
-from gradsharding.trials.python.arguments import check_signatures
 
 PROJECT = """
 [tool.flwr.app]

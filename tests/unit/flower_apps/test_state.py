@@ -1,6 +1,6 @@
 """Every call changes a site's state once, however often it is repeated."""
 
-from gradsharding.flower_apps.state import CallState
+from gradsharding._site.flower_apps.state import CallState
 
 
 def call(folder, name, run_id="first"):

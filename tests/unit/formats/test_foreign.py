@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
+from gradsharding._site.federation.local_update import local_update
+from gradsharding._tools.setup.initial_model import find_initial_model, upload_initial_model
 from gradsharding.client import UrlAccess, UrlSet, upload
-from gradsharding.client.series.local_update import local_update
 from gradsharding.errors import UpdateError
 from gradsharding.formats import foreign
 from gradsharding.numpy import load_aggregate
-from gradsharding.sdk.initial_model import find_initial_model, upload_initial_model
 
 UNUSED_STORE = UrlAccess(UrlSet("a", 0, None, None, (), ()), "none")
 LFS = b"version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 7\n"

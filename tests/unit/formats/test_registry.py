@@ -3,11 +3,11 @@
 import pytest
 from support.round_kit import spec
 
+from gradsharding._coordinator.rounds.collection.collected import Collected
+from gradsharding._coordinator.rounds.collection.propose import quorum_failure
 from gradsharding.formats import npy, safetensors
 from gradsharding.formats.names import is_candidate
 from gradsharding.formats.registry import FORMATS, format_of
-from gradsharding.rounds.collection.collected import Collected
-from gradsharding.rounds.collection.propose import quorum_failure
 
 
 @pytest.mark.parametrize(

@@ -15,9 +15,9 @@ from support.invited_series import InvitedSeries
 from support.memory_store import MemoryStore
 from support.stepped_series import POINTER, initial_tensors, update_key
 
+from gradsharding._site.joining.local_folder import LocalFolder
 from gradsharding.api.pointer import SeriesState, Validation
 from gradsharding.cli import main
-from gradsharding.joining.local_folder import LocalFolder
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the trainer is a shell script")
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from gradsharding.joining.errors import SetupError
-from gradsharding.joining.loading import load_function
+from gradsharding._site.joining.errors import SetupError
+from gradsharding._site.joining.loading import load_function
 
 CODE = """
 calls = []

@@ -10,19 +10,19 @@ import safetensors.numpy
 from support.memory_store import MemoryStore
 from support.stepped_series import SteppedSeries, initial_tensors, model_key, update_key
 
+from gradsharding._site.joining.calls import score_model, train_round
+from gradsharding._site.joining.errors import SetupError, TrainerFailed
+from gradsharding._site.joining.events import Problem
+from gradsharding._site.joining.functions import FunctionScorer, FunctionTrainer, SiteScorer
+from gradsharding._site.joining.options import JoinOptions
+from gradsharding._site.joining.site_round import Outcome
+from gradsharding._site.joining.weights import split_ties, value_samples
+from gradsharding._site.joining.workspace import Workspace
 from gradsharding.client import load
 from gradsharding.errors import StoreUnreachable
 from gradsharding.formats.metadata.loaders import ORDER
 from gradsharding.formats.metadata.order import order_mark
 from gradsharding.formats.selection import TensorPatterns
-from gradsharding.joining.calls import score_model, train_round
-from gradsharding.joining.errors import SetupError, TrainerFailed
-from gradsharding.joining.events import Problem
-from gradsharding.joining.functions import FunctionScorer, FunctionTrainer, SiteScorer
-from gradsharding.joining.options import JoinOptions
-from gradsharding.joining.site_round import Outcome
-from gradsharding.joining.weights import split_ties, value_samples
-from gradsharding.joining.workspace import Workspace
 
 
 @pytest.fixture

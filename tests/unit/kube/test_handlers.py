@@ -7,13 +7,13 @@ import kopf
 import pytest
 from support.passing_time import PassingTime
 
+from gradsharding._coordinator.rounds.state.step import Counts, RoundPhase
 from gradsharding.kube.handlers import NextPass, run_round
 from gradsharding.kube.rounds.events import AttemptReporter
 from gradsharding.kube.rounds.reconciler import Reconciliation
 from gradsharding.kube.rounds.status import RoundObservation
 from gradsharding.kube.rounds.write_guard import UNTOUCHED, WriteDeferred, WriteGuard
 from gradsharding.kube.runtime.timing import OperatorTiming
-from gradsharding.rounds.state.step import Counts, RoundPhase
 
 TIMING = OperatorTiming(wait=2.0, write_retry=0.5, counters=5.0)
 

@@ -5,8 +5,8 @@ import pytest
 from kubernetes.aio.client import ApiException
 from support.passing_time import PassingTime
 
+from gradsharding._coordinator.platforms.knative.service import LAST_USED
 from gradsharding.kube.sweep import Sweep, is_expired, is_idle, sweep_forever
-from gradsharding.platforms.knative.service import LAST_USED
 
 NOW = datetime.fromisoformat("2026-11-01T10:00:00Z").timestamp()
 

@@ -3,17 +3,17 @@
 import pytest
 from support.memory_store import MemoryStore
 
-from gradsharding.documents.evaluation import ModelId
-from gradsharding.documents.invitation import (
+from gradsharding._coordinator.members.backlog import Backlogs
+from gradsharding._coordinator.members.grants import Grant
+from gradsharding._shared.documents.evaluation import ModelId
+from gradsharding._shared.documents.invitation import (
     AccessDocument,
     Invitation,
     UnscoredModel,
     parse_access,
 )
-from gradsharding.documents.urls import ObjectLocation
+from gradsharding._shared.documents.urls import ObjectLocation
 from gradsharding.errors import ResourceError
-from gradsharding.members.backlog import Backlogs
-from gradsharding.members.grants import Grant
 
 
 @pytest.fixture

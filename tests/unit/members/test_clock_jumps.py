@@ -6,9 +6,9 @@ import pytest
 from support.access_world import HOUR, POINTER, World, series
 from support.memory_store import MemoryStore
 
-from gradsharding.documents.invitation import Revocation
-from gradsharding.members.keeper import AccessKeeper
-from gradsharding.series.stepping.step import SeriesStepper
+from gradsharding._coordinator.members.keeper import AccessKeeper
+from gradsharding._coordinator.series.stepping.step import SeriesStepper
+from gradsharding._shared.documents.invitation import Revocation
 
 DAY = 24 * HOUR
 

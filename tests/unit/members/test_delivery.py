@@ -7,14 +7,14 @@ import pytest
 from support.access_world import HOUR, POINTER, World, series
 from support.memory_store import MemoryStore
 
+from gradsharding._coordinator.members.delivery import sign_delivery
+from gradsharding._coordinator.members.documents import Documents, Entry, Record
+from gradsharding._coordinator.members.keeper import AccessKeeper
+from gradsharding._shared.documents.invitation import AccessDocument, Revocation
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.api.members import Member
-from gradsharding.documents.invitation import AccessDocument, Revocation
 from gradsharding.errors import StoreRefused
-from gradsharding.members.delivery import sign_delivery
-from gradsharding.members.documents import Documents, Entry, Record
-from gradsharding.members.keeper import AccessKeeper
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 
 class Crash(BaseException):

@@ -8,13 +8,13 @@ from support.access_world import HOUR, World, large, series
 from support.memory_store import MemoryBucket, MemoryStore
 from support.stepped_series import model_key
 
+from gradsharding._coordinator.members.keeper import AccessKeeper
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._coordinator.series.session import SeriesBlocked, SeriesSession
+from gradsharding._shared.store.credentials import Credentials
+from gradsharding._shared.store.wire.requests import MAX_BODY
 from gradsharding.errors import ResourceError
-from gradsharding.members.keeper import AccessKeeper
-from gradsharding.reason import Reason
-from gradsharding.series.access import MemberServices
-from gradsharding.series.session import SeriesBlocked, SeriesSession
-from gradsharding.store.credentials import Credentials
-from gradsharding.store.wire.requests import MAX_BODY
+from gradsharding.errors.reason import Reason
 
 MODEL_BYTES = 140 * 10**9
 SESSION = Credentials("temporary", "secret", "t" * 1500)

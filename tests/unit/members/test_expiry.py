@@ -11,16 +11,16 @@ from support.memory_store import MemoryStore
 from support.round_kit import keys_under, manifest
 from support.stepped_series import model_key, update_key
 
+from gradsharding._coordinator.members.expiry import marks_key, read_marks
+from gradsharding._coordinator.members.keeper import POLL_SECONDS
+from gradsharding._coordinator.series.stepping.step import DeleteRound
+from gradsharding._shared.documents.invitation import parse_access
+from gradsharding._shared.secure.phases import Phase, message_key, published_key
+from gradsharding._shared.store.credentials import Credentials
+from gradsharding._tools.running.series_loop import SeriesRun
 from gradsharding.api.series import parse_series
-from gradsharding.documents.invitation import parse_access
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.members.expiry import marks_key, read_marks
-from gradsharding.members.keeper import POLL_SECONDS
-from gradsharding.reason import WarningCode
-from gradsharding.sdk.series_loop import SeriesRun
-from gradsharding.secure.phases import Phase, message_key, published_key
-from gradsharding.series.stepping.step import DeleteRound
-from gradsharding.store.credentials import Credentials
+from gradsharding.errors.reason import WarningCode
 
 MARKS = marks_key(POINTER)
 DAY = 24 * HOUR

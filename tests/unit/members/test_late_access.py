@@ -7,9 +7,9 @@ from support.access_world import AGGREGATING, FINISHED, HOUR, World, large, seri
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key, update_key
 
-from gradsharding.documents.keys import MANIFEST_SUFFIX
-from gradsharding.members.grants import RECENT_ROUNDS
-from gradsharding.members.keeper import AccessKeeper
+from gradsharding._coordinator.members.grants import RECENT_ROUNDS
+from gradsharding._coordinator.members.keeper import AccessKeeper
+from gradsharding._shared.documents.keys import MANIFEST_SUFFIX
 
 LATE = {"maxStaleness": 2}
 

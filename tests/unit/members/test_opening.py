@@ -12,9 +12,9 @@ from support.access_world import World, large, series
 from support.memory_store import MemoryStore
 from support.stepped_series import update_key
 
+from gradsharding._coordinator.members.concurrency import Concurrency
+from gradsharding._coordinator.members.documents import concurrently
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.members.concurrency import Concurrency
-from gradsharding.members.documents import concurrently
 
 KEY = update_key(2, "north")
 PATIENCE = 30

@@ -8,12 +8,12 @@ from support.access_world import World, large, series
 from support.memory_store import MemoryStore
 from support.stepped_series import update_key
 
+from gradsharding._coordinator.members.keeper import AccessKeeper
+from gradsharding._coordinator.rounds.state.rejections import RejectedUpdate, RoundRejections
+from gradsharding._shared.documents.invitation import Receipt
+from gradsharding._shared.transfer_sizes import part_size
 from gradsharding.client import UrlAccess
-from gradsharding.documents.invitation import Receipt
 from gradsharding.errors import StoreRefused
-from gradsharding.members.keeper import AccessKeeper
-from gradsharding.rounds.state.rejections import RejectedUpdate, RoundRejections
-from gradsharding.transfer_sizes import part_size
 
 MIB = 1 << 20
 KEY = update_key(1, "north")

@@ -9,13 +9,13 @@ from support.aliased_uploads import aliasing
 from support.memory_store import MemoryStore
 from support.stepped_series import update_key
 
-from gradsharding.documents.invitation import Receipt
+from gradsharding._coordinator.members.keeper import POLL_SECONDS, AccessKeeper
+from gradsharding._coordinator.members.receipts import CHECK_SECONDS
+from gradsharding._coordinator.members.update_watch import WATCH_SECONDS
+from gradsharding._coordinator.rounds.state.rejections import RejectedUpdate, RoundRejections
+from gradsharding._shared.documents.invitation import Receipt
+from gradsharding._shared.secure.roster import Roster
 from gradsharding.errors import StoreRefused
-from gradsharding.members.keeper import POLL_SECONDS, AccessKeeper
-from gradsharding.members.receipts import CHECK_SECONDS
-from gradsharding.members.update_watch import WATCH_SECONDS
-from gradsharding.rounds.state.rejections import RejectedUpdate, RoundRejections
-from gradsharding.secure.roster import Roster
 
 KEY = update_key(1, "north")
 CAUSE = "it lacks a tensor"

@@ -4,13 +4,13 @@ import pytest
 from support.access_world import HOUR, series
 from support.scripted_server import Reply, refusal, serving
 
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._shared.documents.urls import Read, UrlSet
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._site.transport.connection.url_access import UrlAccess
 from gradsharding.client import Federation, Invitation
-from gradsharding.client.connection.url_access import UrlAccess
-from gradsharding.documents.urls import Read, UrlSet
 from gradsharding.errors import StoreRefused
-from gradsharding.series.access import MemberServices
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 REGION = "eu-hospital-1"
 NEVER = 1 << 33

@@ -7,21 +7,21 @@ from support.access_world import HOUR, POINTER, World, series
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key
 
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._coordinator.series.records import read_record
+from gradsharding._coordinator.series.spec_warnings import spec_warnings
+from gradsharding._site.joining.calls import score_model, train_round
+from gradsharding._site.joining.events import TransferStarted
+from gradsharding._site.joining.functions import FunctionTrainer
+from gradsharding._site.joining.options import JoinOptions
+from gradsharding._site.joining.site_round import Outcome
+from gradsharding._site.joining.workspace import Workspace
+from gradsharding._tools.reports.report import SeriesReader
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.members import MAX_SAMPLE, Sampling
 from gradsharding.api.spec import parse_round
 from gradsharding.client import Federation
-from gradsharding.joining.calls import score_model, train_round
-from gradsharding.joining.events import TransferStarted
-from gradsharding.joining.functions import FunctionTrainer
-from gradsharding.joining.options import JoinOptions
-from gradsharding.joining.site_round import Outcome
-from gradsharding.joining.workspace import Workspace
 from gradsharding.kube.series.owned_rounds import members_due, round_body
-from gradsharding.sdk.inspection.report import SeriesReader
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.series.access import MemberServices
-from gradsharding.series.records import read_record
-from gradsharding.series.spec_warnings import spec_warnings
 
 NAMES = tuple("abcdef")
 

@@ -8,8 +8,8 @@ from support.lost_quorum import LostQuorum
 from support.memory_store import MemoryStore
 from support.stepped_series import update_key
 
+from gradsharding._shared.store.stuck_uploads import PATIENCE_SECONDS
 from gradsharding.errors import StoreUnreachable
-from gradsharding.store.stuck_uploads import PATIENCE_SECONDS
 
 KEY = update_key(1, "north")
 NEEDS_PARTS = large(1).model

@@ -9,7 +9,7 @@ from support.lost_quorum import LostQuorum
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key, update_key
 
-from gradsharding.members.receipts import CHECK_SECONDS
+from gradsharding._coordinator.members.receipts import CHECK_SECONDS
 
 KEY = update_key(1, "north")
 

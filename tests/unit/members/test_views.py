@@ -13,12 +13,12 @@ from support.role_models import BASE, NOISE, aggregate, changes, model
 from support.round_kit import OUTPUT, PREFIX, Clock, make_round, run, tensors, upload
 from support.stepped_series import initial_tensors, model_key, update_key
 
+from gradsharding._coordinator.members.grants import RECENT_ROUNDS
+from gradsharding._coordinator.rounds.state.output import read_output
+from gradsharding._coordinator.rounds.views import add_readers, readers_of, view_key
+from gradsharding._shared.documents.manifest import Manifest
 from gradsharding.api.pointer import Pointer
-from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import StoreUnreachable
-from gradsharding.members.grants import RECENT_ROUNDS
-from gradsharding.rounds.state.output import read_output
-from gradsharding.rounds.views import add_readers, readers_of, view_key
 
 NAMES = ("north", "south", "outcome", "absent")
 SPEC = series(NAMES, rounds=20)

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from gradsharding.planning.estimates.cpu import XEON
-from gradsharding.planning.sizing import cheapest as cpu
-from gradsharding.planning.sizing import pace
+from gradsharding._coordinator.planning.estimates.cpu import XEON
+from gradsharding._coordinator.planning.sizing import cheapest as cpu
+from gradsharding._coordinator.planning.sizing import pace
 from gradsharding_reducer.task import QUANTIZATIONS
 
 RESULTS = Path(__file__).parents[3] / "benchmarks" / "results" / "micro"

@@ -3,12 +3,16 @@
 import pytest
 from support.round_kit import spec
 
-from gradsharding.planning.equal_parts import are_equal, part_sizes
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import Participant, UpdateObject
-from gradsharding.planning.outputs.base_model import BaseModelPlan, PinnedInput, StateVector
-from gradsharding.planning.plan import Plan
-from gradsharding.planning.planner import PlanRequest, first_plan, next_plan
+from gradsharding._coordinator.planning.equal_parts import are_equal, part_sizes
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import Participant, UpdateObject
+from gradsharding._coordinator.planning.outputs.base_model import (
+    BaseModelPlan,
+    PinnedInput,
+    StateVector,
+)
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.planning.planner import PlanRequest, first_plan, next_plan
 from gradsharding_reducer.task import WEIGHTS, Extent
 
 MIN_PART = 5 << 20

@@ -12,20 +12,24 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.round_kit import PREFIX, spec, tensors, upload
 
+from gradsharding._coordinator.execution.task_budget import budget
+from gradsharding._coordinator.execution.task_builder import clip, overlapping
+from gradsharding._coordinator.planning.inputs.layout import Selection, TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import Participant, UpdateObject
+from gradsharding._coordinator.planning.outputs.base_model import (
+    BaseModelPlan,
+    PinnedInput,
+    StateVector,
+)
+from gradsharding._coordinator.planning.outputs.parts import assign_parts, cut
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.planning.planner import PlanRequest, first_plan, next_plan
+from gradsharding._coordinator.planning.sizing.memory import Sizing
+from gradsharding._coordinator.planning.sizing.tuning import DEFAULT, Tuning
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._shared.store.s3 import s3_bucket as s3
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.task_budget import budget
-from gradsharding.execution.task_builder import clip, overlapping
-from gradsharding.planning.inputs.layout import Selection, TensorLayout
-from gradsharding.planning.inputs.participant import Participant, UpdateObject
-from gradsharding.planning.outputs.base_model import BaseModelPlan, PinnedInput, StateVector
-from gradsharding.planning.outputs.parts import assign_parts, cut
-from gradsharding.planning.plan import Plan
-from gradsharding.planning.planner import PlanRequest, first_plan, next_plan
-from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.tuning import DEFAULT, Tuning
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.propose import propose
-from gradsharding.store.s3 import s3_bucket as s3
 from gradsharding_reducer.task import DTYPES, ContractError, Extent, Run
 
 
@@ -139,7 +143,7 @@ def test_header_is_readable_by_the_library_and_names_the_plan(plan):
 
 
 def test_next_plan_keeps_layout_and_counts_lost_uploads(plan):
-    from gradsharding.planning.inputs.participant import ExcludedUpdate
+    from gradsharding._coordinator.planning.inputs.participant import ExcludedUpdate
 
     dropped = ExcludedUpdate(plan.participants[1].key, "x", "because")
     following = next_plan(plan, spec(), [dropped])

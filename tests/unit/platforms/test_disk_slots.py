@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gradsharding.platforms.local.disk_slots import DiskSlots, free_bytes
+from gradsharding._coordinator.platforms.local.disk_slots import DiskSlots, free_bytes
 
 FOLDER = Path("scratch")
 

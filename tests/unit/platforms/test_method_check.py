@@ -13,12 +13,12 @@ from support.knative_platform import FUNCTION, world
 from support.lambda_platform import ORIGIN, fake
 from support.service_models import service_models_loaded_once
 
-from gradsharding.custom_methods.method_file import declare
+from gradsharding._coordinator.execution.functions import check_usable
+from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
+from gradsharding._coordinator.platforms.knative.service import PodSettings, service_name
+from gradsharding._tools.custom_methods.method_file import declare
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.functions import check_usable
-from gradsharding.platforms.aws_lambda.platform import LambdaPlatform
-from gradsharding.platforms.knative.service import PodSettings, service_name
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.custom.check_documents import CheckResult
 from gradsharding_reducer.custom.declaration import FILE_VARIABLE
 from gradsharding_reducer.entrypoints.http_server import ReducerServer

@@ -12,6 +12,12 @@ import pytest
 import yaml
 from support.round_kit import manifest, spec
 
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import Participant
+from gradsharding._coordinator.planning.planner import PlanRequest, first_plan
+from gradsharding._coordinator.platforms.base import PlatformHost
+from gradsharding._coordinator.platforms.knative.service import PodSettings
+from gradsharding._coordinator.platforms.registry import BUILDERS, build_platform, pricing_of
 from gradsharding.api import platforms
 from gradsharding.api.platforms import Capabilities, Declaration
 from gradsharding.api.spec import parse_round
@@ -19,12 +25,6 @@ from gradsharding.cli import main
 from gradsharding.errors import ResourceError, RoundFailed
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.wiring import choose_platform
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import Participant
-from gradsharding.planning.planner import PlanRequest, first_plan
-from gradsharding.platforms.base import PlatformHost
-from gradsharding.platforms.knative.service import PodSettings
-from gradsharding.platforms.registry import BUILDERS, build_platform, pricing_of
 from gradsharding_reducer.task import Extent
 
 ROOT = Path(__file__).parents[3]
@@ -81,7 +81,7 @@ def test_only_billing_platforms_have_pricing():
 
 
 def test_registry_imports_no_cloud_sdk():
-    code = "import sys, gradsharding.platforms.registry; print(*{name.partition('.')[0] for name in sys.modules})"
+    code = "import sys, gradsharding._coordinator.platforms.registry; print(*{name.partition('.')[0] for name in sys.modules})"
     done = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True)
     assert not {"aiohttp", "boto3", "botocore", "kubernetes", "minio", "numpy", "yaml"} & set(
         done.stdout.split()

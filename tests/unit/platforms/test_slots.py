@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from gradsharding.platforms.slots import Slots
+from gradsharding._coordinator.platforms.slots import Slots
 
 
 class Line:

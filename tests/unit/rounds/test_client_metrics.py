@@ -9,16 +9,16 @@ import pytest
 import safetensors.numpy
 from support.round_kit import OUTPUT, PREFIX, SMALL, make_round, run, spec, tensors
 
+from gradsharding._coordinator.planning.inputs.metrics import mean_metrics, with_bounded_metrics
+from gradsharding._coordinator.planning.inputs.participant import Participant
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase
+from gradsharding._tools.session.results import round_result
 from gradsharding.cli.ui.summary import summary
 from gradsharding.formats.metadata.metrics import METRICS
 from gradsharding.kube.rounds.status import RoundObservation, project
-from gradsharding.planning.inputs.metrics import mean_metrics, with_bounded_metrics
-from gradsharding.planning.inputs.participant import Participant
-from gradsharding.planning.plan import Plan
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.propose import propose
-from gradsharding.rounds.state.step import Calls, RoundPhase
-from gradsharding.sdk.session.results import round_result
 
 NOISE = {
     "updates_content": "Deltas",

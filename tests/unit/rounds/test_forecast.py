@@ -5,7 +5,7 @@ import pytest
 import safetensors.numpy
 from support.round_kit import make_round, spec, tensors, upload
 
-from gradsharding.rounds.state.step import Calls, Intent, RoundPhase
+from gradsharding._coordinator.rounds.state.step import Calls, Intent, RoundPhase
 
 MODEL = "models/0.safetensors"
 OTHER = {"unrelated": np.zeros(4, np.float32)}

@@ -2,10 +2,14 @@
 
 import pytest
 
+from gradsharding._coordinator.rounds.results import (
+    MAX_DOCUMENT_BYTES,
+    manifest_damage,
+    read_document,
+)
+from gradsharding._shared.store.s3.s3_bucket import MAX_SMALL_OBJECT
 from gradsharding.errors import StoreRefused
-from gradsharding.reason import Reason
-from gradsharding.rounds.results import MAX_DOCUMENT_BYTES, manifest_damage, read_document
-from gradsharding.store.s3.s3_bucket import MAX_SMALL_OBJECT
+from gradsharding.errors.reason import Reason
 
 
 class GetOnly:

@@ -5,14 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from gradsharding.documents.manifest import Manifest
-from gradsharding.rounds.state.outcome import (
+from gradsharding._coordinator.rounds.state.outcome import (
     Decision,
     Verdict,
     attempt_of,
     kernels_of,
     stored_attempts,
 )
+from gradsharding._shared.documents.manifest import Manifest
 from gradsharding_reducer.task import ContractError, Outcome, ReduceResult
 
 RESULT = ReduceResult("uid", 1, 0, "ab" * 32, Outcome.DONE, reducer="0.2.0")

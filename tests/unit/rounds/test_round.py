@@ -22,17 +22,17 @@ from support.round_kit import (
     upload,
 )
 
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.planning.sizing.memory import MIB, Sizing
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.rounds.report import report
+from gradsharding._coordinator.rounds.rules.cleanup import clear_round_store, sweep_uploads
+from gradsharding._coordinator.rounds.state.keys import Keys
+from gradsharding._coordinator.rounds.state.outcome import Decision, Verdict
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase
+from gradsharding._shared.store import Completion
 from gradsharding.errors import StoreRefused, StoreUnreachable, StoreUnsupported
-from gradsharding.planning.plan import Plan
-from gradsharding.planning.sizing.memory import MIB, Sizing
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.reason import StoredReason
-from gradsharding.rounds.report import report
-from gradsharding.rounds.rules.cleanup import clear_round_store, sweep_uploads
-from gradsharding.rounds.state.keys import Keys
-from gradsharding.rounds.state.outcome import Decision, Verdict
-from gradsharding.rounds.state.step import Calls, RoundPhase
-from gradsharding.store import Completion
+from gradsharding.errors.reason import StoredReason
 from gradsharding_reducer.task import Outcome, PartResult, ReduceResult
 
 SCRATCH = OUTPUT + ".round/"

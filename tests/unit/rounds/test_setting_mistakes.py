@@ -4,7 +4,7 @@ import pytest
 from support.role_models import NOISE, aggregate, changes, fill, model
 from support.round_kit import upload
 
-from gradsharding.rounds.state.warnings import warnings_in
+from gradsharding._coordinator.rounds.state.warnings import warnings_in
 
 TINY = {"clipping": {"maxNorm": 0.01}}
 """The updates of ``fill`` have norms of about 0.6 to 4."""

@@ -10,15 +10,15 @@ from support.round_kit import PREFIX, Clock, make_round, run, spec, tensors, upl
 from support.secure_kit import make_roster
 from support.secure_rounds import DEADLINE, Coordinator, Sites, secure_spec
 
+from gradsharding._coordinator.rounds.collection.collected import Attendance, Collected, Rejection
+from gradsharding._coordinator.rounds.collection.eligibility import Lateness
+from gradsharding._coordinator.rounds.collection.silence import Silence, find_silence, renewal_limit
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding._shared.documents.sit_out import notice_for
+from gradsharding._shared.secure.phases import Phase, message_key
+from gradsharding._shared.secure.roster import default_threshold
 from gradsharding.api.spec import SKIPPED_BEFORE, parse_round
-from gradsharding.documents.sit_out import notice_for
-from gradsharding.reason import Reason
-from gradsharding.rounds.collection.collected import Attendance, Collected, Rejection
-from gradsharding.rounds.collection.eligibility import Lateness
-from gradsharding.rounds.collection.silence import Silence, find_silence, renewal_limit
-from gradsharding.rounds.state.step import Calls
-from gradsharding.secure.phases import Phase, message_key
-from gradsharding.secure.roster import default_threshold
+from gradsharding.errors.reason import Reason
 
 SECONDS = 60
 MEMBERS = [{"name": name} for name in "abc"]

@@ -8,8 +8,8 @@ import safetensors.numpy
 from support.role_models import CLIPPING, NOISE, SECRET, changes, fill, model
 from support.round_kit import OUTPUT, PREFIX, SMALL, SOON, keys_under, make_round, run, spec
 
+from gradsharding._shared.documents.site_values import SITES_SUFFIX
 from gradsharding.api.members import Member
-from gradsharding.documents.site_values import SITES_SUFFIX
 from gradsharding.formats.metadata.metrics import METRICS
 
 LOSSES = {"north": 0.123456, "south": 0.234567, "west": 0.876543}

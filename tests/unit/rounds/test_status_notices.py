@@ -7,18 +7,18 @@ import pytest
 from support.member_series import with_members
 from support.memory_store import MemoryStore
 
-from gradsharding.api.pointer import SeriesState
-from gradsharding.api.series import parse_series
-from gradsharding.documents.status_notice import SiteState, StatusNotice, status_key
-from gradsharding.errors import ResourceError
-from gradsharding.members.grants import Grant, member_grant
-from gradsharding.rounds.collection.silence import Silence
-from gradsharding.rounds.collection.status_notices import (
+from gradsharding._coordinator.members.grants import Grant, member_grant
+from gradsharding._coordinator.rounds.collection.silence import Silence
+from gradsharding._coordinator.rounds.collection.status_notices import (
     describe_notices,
     ended_warnings,
     warning_delay,
 )
-from gradsharding.series.starts import _check_not_rebased
+from gradsharding._coordinator.series.starts import _check_not_rebased
+from gradsharding._shared.documents.status_notice import SiteState, StatusNotice, status_key
+from gradsharding.api.pointer import SeriesState
+from gradsharding.api.series import parse_series
+from gradsharding.errors import ResourceError
 
 TIME = "1970-01-01T00:01:40Z"
 SECONDS = 100

@@ -8,10 +8,10 @@ from support.round_kit import PREFIX, Clock, make_round, tensors, upload
 from support.secure_kit import make_roster
 from support.secure_rounds import WINDOW, Coordinator, Sites, secure_spec
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase
+from gradsharding._shared.secure.phases import Phase
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.rounds.state.step import Calls, RoundPhase
-from gradsharding.secure.phases import Phase
 
 SECONDS = 60
 HOUR = 3600

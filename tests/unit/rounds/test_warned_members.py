@@ -6,12 +6,12 @@ import pytest
 import safetensors.numpy
 from support.round_kit import OUTPUT, PREFIX, document, keys_under, make_round, run, spec, tensors
 
-from gradsharding.client.objects.manifest import ManifestCache
-from gradsharding.documents.manifest import Manifest
+from gradsharding._coordinator.rounds.state.keys import Keys
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding._coordinator.rounds.views import Views
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._site.transport.objects.manifest import ManifestCache
 from gradsharding.formats.metadata import preparation
-from gradsharding.rounds.state.keys import Keys
-from gradsharding.rounds.state.step import Calls
-from gradsharding.rounds.views import Views
 
 ALPHAS = {"8": None, "16": None, "north": "8", "south": "16"}
 

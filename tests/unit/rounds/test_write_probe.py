@@ -9,16 +9,16 @@ from support.round_kit import PREFIX, SMALL, Clock, make_round, run, spec, tenso
 from support.secure_kit import make_roster
 from support.secure_rounds import DEADLINE, Coordinator, Sites, secure_spec
 
+from gradsharding._coordinator.rounds.collection.collected import Collected
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.rules.write_probe import WriteProbe
+from gradsharding._coordinator.rounds.state.step import Calls, Intent, RoundPhase
+from gradsharding._coordinator.rounds.wait_policy import SERIES
+from gradsharding._shared.secure.phases import Phase
+from gradsharding._shared.store.wire.error_mapping import WriteFailed
 from gradsharding.errors import StoreNotWritable, StoreRefused, StoreUnreachable
-from gradsharding.reason import Reason
-from gradsharding.rounds.collection.collected import Collected
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.rounds.rules.write_probe import WriteProbe
-from gradsharding.rounds.state.step import Calls, Intent, RoundPhase
-from gradsharding.rounds.wait_policy import SERIES
-from gradsharding.secure.phases import Phase
-from gradsharding.store.wire.error_mapping import WriteFailed
+from gradsharding.errors.reason import Reason
 
 MIB = 1 << 20
 FULL = StoreNotWritable("the store is full", "XMinioStorageFull")

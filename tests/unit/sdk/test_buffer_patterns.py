@@ -4,8 +4,8 @@ from fnmatch import fnmatchcase
 
 import pytest
 
+from gradsharding._tools.setup.buffer_patterns import buffer_patterns
 from gradsharding.sdk import UsageError
-from gradsharding.sdk.buffer_patterns import buffer_patterns
 
 
 @pytest.mark.parametrize(

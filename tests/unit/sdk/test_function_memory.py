@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from gradsharding._tools.setup.function_memory import choose_function_size, size_if_refused
 from gradsharding.api.series import load_series
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.errors import ResourceError
-from gradsharding.sdk.function_memory import choose_function_size, size_if_refused
 
 TEMPLATE = SeriesTemplate(
     bucket="models",

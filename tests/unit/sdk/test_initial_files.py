@@ -2,8 +2,8 @@
 
 from support.small_updates import weights
 
-from gradsharding.rounds.collection.config_files import CONFIGS
-from gradsharding.sdk.initial_model import find_initial_model
+from gradsharding._coordinator.rounds.collection.config_files import CONFIGS
+from gradsharding._tools.setup.initial_model import find_initial_model
 
 LOADED = [
     "config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "vocab.txt",

@@ -1,8 +1,8 @@
 """A mark adds to the statistics that are known by name."""
 
+from gradsharding._tools.setup.marked_buffers import with_marked_buffers
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.formats import TensorEntry
-from gradsharding.sdk.marked_buffers import with_marked_buffers
 
 
 def test_usual_statistics_stay_beside_the_marked_ones():

@@ -3,8 +3,8 @@
 import pytest
 from support.outliers import find_outliers
 
+from gradsharding._tools.reports.evaluations import site_metric
 from gradsharding.sdk import LateUpdate, Outlier, RoundSummary
-from gradsharding.sdk.inspection.evaluations import site_metric
 
 HEALTHY = {"a": 1.0, "b": 1.02, "c": 0.98, "d": 1.01, "e": 1.0}
 

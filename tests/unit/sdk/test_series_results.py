@@ -1,9 +1,9 @@
 from contextlib import closing
 from dataclasses import replace
 
+from gradsharding._tools.session.results import ResultLog, RoundResult
 from gradsharding.errors import ModelWarning
-from gradsharding.reason import Reason
-from gradsharding.sdk.session.results import ResultLog, RoundResult
+from gradsharding.errors.reason import Reason
 
 RESULT = RoundResult(
     succeeded=True,

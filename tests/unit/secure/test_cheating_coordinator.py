@@ -11,10 +11,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from support.secure_kit import CONTEXT, MemoryRound, body_of, make_roster, masked, signed
 
-from gradsharding.secure import shamir
-from gradsharding.secure.context import context_digest
-from gradsharding.secure.phases import LeftOut, Phase, ProtocolError
-from gradsharding.secure.transcript import Transcript
+from gradsharding._shared.secure import shamir
+from gradsharding._shared.secure.context import context_digest
+from gradsharding._shared.secure.phases import LeftOut, Phase, ProtocolError
+from gradsharding._shared.secure.transcript import Transcript
 
 ROSTER = make_roster(["a", "b", "c", "d", "e"], threshold=3)
 NEXT = dict(itertools.pairwise(Phase))

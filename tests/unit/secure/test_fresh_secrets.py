@@ -11,11 +11,11 @@ import random
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from support.secure_kit import MemoryRound, make_roster
 
-from gradsharding.client.secure.identity_file import create_identity
-from gradsharding.secure import shamir
-from gradsharding.secure.identity import Identity
-from gradsharding.secure.phases import Phase
-from gradsharding.secure.transcript import SEALED_BYTES
+from gradsharding._shared.secure import shamir
+from gradsharding._shared.secure.identity import Identity
+from gradsharding._shared.secure.phases import Phase
+from gradsharding._shared.secure.transcript import SEALED_BYTES
+from gradsharding._site.federation.secure.identity_file import create_identity
 
 ROSTER = make_roster(4, threshold=3)
 

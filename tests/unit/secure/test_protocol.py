@@ -12,10 +12,16 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from support import mutations
 from support.secure_kit import MemoryRound, body_of, identity_of, make_roster, masked, signed
 
-from gradsharding.secure.phases import MESSAGE_LIMIT, PUBLISHED_LIMIT, LeftOut, Phase, ProtocolError
-from gradsharding.secure.shamir import SHARE_BYTES
-from gradsharding.secure.site import SiteRound
-from gradsharding.secure.transcript import SEALED_BYTES, Transcript
+from gradsharding._shared.secure.phases import (
+    MESSAGE_LIMIT,
+    PUBLISHED_LIMIT,
+    LeftOut,
+    Phase,
+    ProtocolError,
+)
+from gradsharding._shared.secure.shamir import SHARE_BYTES
+from gradsharding._shared.secure.site import SiteRound
+from gradsharding._shared.secure.transcript import SEALED_BYTES, Transcript
 
 ROSTER = make_roster(["a", "b", "c", "d", "e"], threshold=3)
 each_phase = pytest.mark.parametrize("phase", Phase)

@@ -12,16 +12,16 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from support import mutations
 from support.secure_kit import identity_of, make_roster
 
-from gradsharding.errors import ResourceError
-from gradsharding.secure.context import context_digest
-from gradsharding.secure.identity import Identity, is_signed
-from gradsharding.secure.phases import Phase, message_key, published_key
-from gradsharding.secure.roster import (
+from gradsharding._shared.secure.context import context_digest
+from gradsharding._shared.secure.identity import Identity, is_signed
+from gradsharding._shared.secure.phases import Phase, message_key, published_key
+from gradsharding._shared.secure.roster import (
     Roster,
     RosterMember,
     default_threshold,
     normalize_fingerprint,
 )
+from gradsharding.errors import ResourceError
 
 ROSTER = make_roster(["a", "b", "c", "d", "e", "f"], threshold=5)
 FIRST, *OTHERS = ROSTER.members

@@ -7,7 +7,7 @@ import pytest
 from Crypto.Math.Numbers import Integer
 from Crypto.Util.number import isPrime
 
-from gradsharding.secure.shamir import PRIME, SHARE_BYTES, combine, lagrange_weights, split
+from gradsharding._shared.secure.shamir import PRIME, SHARE_BYTES, combine, lagrange_weights, split
 
 SECRETS = [bytes(32), b"\xff" * 32, bytes(range(32))]
 

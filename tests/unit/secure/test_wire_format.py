@@ -8,8 +8,8 @@ import json
 from fuzz.secure_round import ROSTER, objects, secret_of
 from support.secure_kit import identity_of
 
-from gradsharding.secure.phases import Phase, notice_key
-from gradsharding.secure.transcript import Transcript
+from gradsharding._shared.secure.phases import Phase, notice_key
+from gradsharding._shared.secure.transcript import Transcript
 
 PUBLISHED = list(objects())[::2]
 

@@ -6,14 +6,14 @@ import pytest
 from support.memory_store import MemoryStore
 from support.series_kit import series
 
+from gradsharding._coordinator.rounds.state.warnings import MAX_CHARACTERS
+from gradsharding._coordinator.series.housekeeping.maintenance import Maintenance
+from gradsharding._coordinator.series.progress import SeriesProgress
+from gradsharding._coordinator.series.stepping.position import SeriesPosition
 from gradsharding.api.members import MAX_MEMBERS
 from gradsharding.api.series import parse_series
+from gradsharding.errors.reason import Reason, WarningCode
 from gradsharding.kube.series.status import project
-from gradsharding.reason import Reason, WarningCode
-from gradsharding.rounds.state.warnings import MAX_CHARACTERS
-from gradsharding.series.housekeeping.maintenance import Maintenance
-from gradsharding.series.progress import SeriesProgress
-from gradsharding.series.stepping.position import SeriesPosition
 
 NAMES = ("north", "south", "west")
 

@@ -8,9 +8,7 @@ from typing import NamedTuple
 import pytest
 from support.series_kit import series
 
-from gradsharding.api.series import parse_series
-from gradsharding.reason import Reason
-from gradsharding.series.actions import (
+from gradsharding._coordinator.series.actions import (
     CreateRound,
     Defer,
     Fail,
@@ -24,7 +22,9 @@ from gradsharding.series.actions import (
     next_action,
     rounds_to_delete,
 )
-from gradsharding.series.progress import RoundEnd, SeriesProgress, series_progress
+from gradsharding._coordinator.series.progress import RoundEnd, SeriesProgress, series_progress
+from gradsharding.api.series import parse_series
+from gradsharding.errors.reason import Reason
 
 NOTHING = (-1, 1)
 

@@ -5,7 +5,7 @@ from support.access_world import World, series
 from support.memory_store import MemoryStore
 from support.stepped_series import update_key
 
-from gradsharding.documents.status_notice import SiteState, status_key
+from gradsharding._shared.documents.status_notice import SiteState, status_key
 
 PREFIX = "1/updates/"
 NOTICES = {"north": SiteState.UPLOADING.body, "south": SiteState.KILLED.body, "west": b"junk"}

@@ -7,10 +7,10 @@ from support.access_world import COLLECTING, World, series
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key, update_key
 
+from gradsharding._coordinator.series.history_limits import HistoryLimits
+from gradsharding._coordinator.series.housekeeping.retention import are_updates_pruned, is_pruned
+from gradsharding._coordinator.series.session import SeriesSession
 from gradsharding.errors import StoreNotWritable
-from gradsharding.series.history_limits import HistoryLimits
-from gradsharding.series.housekeeping.retention import are_updates_pruned, is_pruned
-from gradsharding.series.session import SeriesSession
 
 LOSSES = (3.0, 1.0, 2.0, 4.0)
 """An update reports on the model that it started from, so the first round has the best model."""

@@ -9,9 +9,9 @@ from support.memory_store import MemoryStore
 from support.pointers import write_pointer
 from support.series_kit import POINTER, pointer
 
+from gradsharding._coordinator.series.records import immutable_fields
 from gradsharding.api.pointer import SeriesState
 from gradsharding.errors import ResourceError
-from gradsharding.series.records import immutable_fields
 
 COLLECTING, AGGREGATING, FINISHED, FAILED = SeriesState
 

@@ -8,9 +8,9 @@ from support.access_world import BOTH, HOUR, POINTER, World, large, series
 from support.memory_store import MemoryStore
 from support.stepped_series import update_key
 
-from gradsharding.members.keeper import POLL_SECONDS
-from gradsharding.members.receipts import CHECK_SECONDS
-from gradsharding.store.wire.error_mapping import rejection_error
+from gradsharding._coordinator.members.keeper import POLL_SECONDS
+from gradsharding._coordinator.members.receipts import CHECK_SECONDS
+from gradsharding._shared.store.wire.error_mapping import rejection_error
 
 
 @pytest.fixture

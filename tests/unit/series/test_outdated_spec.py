@@ -5,9 +5,9 @@ from support.access_world import World, series
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key
 
-from gradsharding.reason import Reason
-from gradsharding.series.outdated_spec import lost_protections
-from gradsharding.series.session import SeriesBlocked
+from gradsharding._coordinator.series.outdated_spec import lost_protections
+from gradsharding._coordinator.series.session import SeriesBlocked
+from gradsharding.errors.reason import Reason
 
 CAPPED = {"maxWeightShare": 0.9}
 CLIPPED = {"weighting": "Uniform", "clipping": {"maxNorm": 1}}

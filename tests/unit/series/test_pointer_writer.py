@@ -8,14 +8,14 @@ from support.memory_store import MemoryStore
 from support.pointers import write_pointer
 from support.series_kit import POINTER, series
 
+from gradsharding._coordinator.series.actions import OwnedRound
+from gradsharding._coordinator.series.pointer.desired import Announcement
+from gradsharding._coordinator.series.progress import RoundEnd
+from gradsharding._coordinator.series.session import PointerChanged, SeriesSession
+from gradsharding._coordinator.series.stepping.step import DeleteRound, SeriesStepper
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.errors import ResourceError, StoreUnreachable
-from gradsharding.series.actions import OwnedRound
-from gradsharding.series.pointer.desired import Announcement
-from gradsharding.series.progress import RoundEnd
-from gradsharding.series.session import PointerChanged, SeriesSession
-from gradsharding.series.stepping.step import DeleteRound, SeriesStepper
 
 COLLECTING, AGGREGATING = SeriesState.COLLECTING, SeriesState.AGGREGATING
 SERIES = load_series(json.dumps(series()), "series.yaml")

@@ -5,9 +5,9 @@ import random
 import pytest
 from support.series_kit import series
 
+from gradsharding._coordinator.series.progress import RoundEnd, series_progress
 from gradsharding.api.series import parse_series
 from gradsharding.api.spec import cli_uid
-from gradsharding.series.progress import RoundEnd, series_progress
 
 
 class Stored:

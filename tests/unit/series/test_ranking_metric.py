@@ -13,15 +13,15 @@ from support.memory_store import MemoryStore
 from support.round_kit import SMALL, Clock, make_round, run
 from support.stepped_series import initial_tensors, update_key
 
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._coordinator.series.pointer.desired import Announcement
+from gradsharding._shared.documents.evaluation import Evaluation
 from gradsharding.cli import main
 from gradsharding.client import Federation
-from gradsharding.documents.evaluation import Evaluation
 from gradsharding.errors import ModelWarning
 from gradsharding.formats.metadata.metrics import METRICS, encoded, marked_metrics, validated
 from gradsharding.numpy import save_update
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.propose import propose
-from gradsharding.series.pointer.desired import Announcement
 
 SCORES = {f"dice_{index}": 0.5 for index in range(32)} | {"mean_dice": 0.75}
 BEST = {"metric": "mean_dice", "mode": "Max"}

@@ -4,16 +4,16 @@ import json
 
 import pytest
 
-from gradsharding.api.series import MAX, MIN
-from gradsharding.documents.evaluation import Evaluation, ModelEvaluations, ModelId
-from gradsharding.series.ranking.evaluations import (
+from gradsharding._coordinator.series.ranking.evaluations import (
     MAX_INCOMPARABLE,
     MAX_RUNNERS_UP,
     EvaluationRanking,
     evaluated_from,
 )
-from gradsharding.series.ranking.updates import Reported, UpdateRanking
-from gradsharding.series.ranking.value import Best
+from gradsharding._coordinator.series.ranking.updates import Reported, UpdateRanking
+from gradsharding._coordinator.series.ranking.value import Best
+from gradsharding._shared.documents.evaluation import Evaluation, ModelEvaluations, ModelId
+from gradsharding.api.series import MAX, MIN
 
 
 def model(number, absent=(), **scores):

@@ -18,25 +18,25 @@ from support.pointers import write_pointer
 from support.round_kit import Clock, keys_under, make_round, manifest, run
 from support.stepped_series import initial_tensors, model_key, update_key
 
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.rounds.results import ended_manifest
+from gradsharding._coordinator.series.history import round_spec
+from gradsharding._coordinator.series.housekeeping.pending_writes import PendingWrites
+from gradsharding._coordinator.series.housekeeping.retention import KeptModels, Pruner, UpdatePruner
+from gradsharding._coordinator.series.pointer.desired import Announcement
+from gradsharding._coordinator.series.prefix_owner import PrefixOwners
+from gradsharding._coordinator.series.ranking.best import BestTracker
+from gradsharding._coordinator.series.session import SeriesBlocked
+from gradsharding._coordinator.series.starts import start_round
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._shared.secure.model_digest import model_digest
+from gradsharding._shared.secure.phases import Phase, message_key, notice_key, published_key
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.api.spec import parse_round
-from gradsharding.documents.manifest import Manifest
 from gradsharding.errors import ResourceError
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.series.owned_rounds import members_due, owned_rounds, round_body
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.reason import Reason
-from gradsharding.rounds.results import ended_manifest
-from gradsharding.secure.model_digest import model_digest
-from gradsharding.secure.phases import Phase, message_key, notice_key, published_key
-from gradsharding.series.history import round_spec
-from gradsharding.series.housekeeping.pending_writes import PendingWrites
-from gradsharding.series.housekeeping.retention import KeptModels, Pruner, UpdatePruner
-from gradsharding.series.pointer.desired import Announcement
-from gradsharding.series.prefix_owner import PrefixOwners
-from gradsharding.series.ranking.best import BestTracker
-from gradsharding.series.session import SeriesBlocked
-from gradsharding.series.starts import start_round
 
 
 def document(count=4, secure=(), **changes):

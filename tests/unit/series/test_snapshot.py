@@ -5,11 +5,11 @@ from support.access_world import World, series
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key
 
+from gradsharding._coordinator.series.actions import OwnedRound
+from gradsharding._coordinator.series.progress import RoundEnd
+from gradsharding._coordinator.series.read_ahead.snapshot import Reads, Snapshot
+from gradsharding._coordinator.series.records import read_record
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.series.actions import OwnedRound
-from gradsharding.series.progress import RoundEnd
-from gradsharding.series.read_ahead.snapshot import Reads, Snapshot
-from gradsharding.series.records import read_record
 
 READS = Reads(gets=["1/manifest"], stats=["1/model"], listings=["2/"])
 FIRST_ROUND = OwnedRound(1, "uid-1", 1, RoundEnd.SUCCEEDED)

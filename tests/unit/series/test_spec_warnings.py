@@ -6,9 +6,9 @@ from support.access_world import World, series
 from support.memory_store import MemoryStore
 from support.series_kit import series as resource
 
+from gradsharding._coordinator.series.spec_warnings import spec_warnings
 from gradsharding.api.series import load_series, parse_series
 from gradsharding.errors import ResourceError
-from gradsharding.series.spec_warnings import spec_warnings
 
 
 def warnings_for(written):

@@ -10,11 +10,11 @@ from support.pointers import write_pointer
 from support.series_kit import series as resource
 from support.stepped_series import model_key
 
+from gradsharding._coordinator.series.records import read_record
+from gradsharding._shared.documents.keys import SERIES_SUFFIX
 from gradsharding.api.pointer import MAX_BYTES, MAX_UNUSABLE, Pointer, SeriesState
 from gradsharding.api.series import load_series, parse_series
-from gradsharding.documents.keys import SERIES_SUFFIX
 from gradsharding.errors import ResourceError
-from gradsharding.series.records import read_record
 
 FAST = {"lr": 0.1}
 SLOW = {"lr": 1e-5}

@@ -8,8 +8,8 @@ from threading import Barrier, Event
 import pytest
 from support.memory_store import MemoryBucket, MemoryStore
 
+from gradsharding._shared.store.preflight import preflight
 from gradsharding.errors import StoreUnreachable, StoreUnsupported
-from gradsharding.store.preflight import preflight
 
 
 @pytest.fixture

@@ -5,14 +5,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from gradsharding._tools.trials.checks import check_job
+from gradsharding._tools.trials.custom_method import with_method, write_method
+from gradsharding._tools.trials.folder import TrialFolder
+from gradsharding._tools.trials.job import Job
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.errors import GradsShardingError
 from gradsharding.sdk import UsageError
 from gradsharding.trials import simulate
-from gradsharding.trials.checks import check_job
-from gradsharding.trials.custom_method import with_method, write_method
-from gradsharding.trials.folder import TrialFolder
-from gradsharding.trials.job import Job
 
 
 def mean(deltas, shares):

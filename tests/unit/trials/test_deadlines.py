@@ -7,10 +7,15 @@ from types import SimpleNamespace
 import pytest
 from support.memory_store import MemoryStore
 
-from gradsharding.documents.evaluation import ModelEvaluations, ModelId, read_record, record_key
-from gradsharding.sdk.inspection.evaluations import EvaluationSummary
-from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
-from gradsharding.trials.deadlines import restart_deadlines
+from gradsharding._shared.documents.evaluation import (
+    ModelEvaluations,
+    ModelId,
+    read_record,
+    record_key,
+)
+from gradsharding._tools.reports.evaluations import EvaluationSummary
+from gradsharding._tools.reports.report import RoundSummary, SeriesReport
+from gradsharding._tools.trials.deadlines import restart_deadlines
 
 POINTER = "trial/latest.json"
 

@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 from support.memory_store import MemoryStore
 
+from gradsharding._tools.trials.errors import TrialFailed
+from gradsharding._tools.trials.workers.dispatch import Dispatcher
+from gradsharding._tools.trials.workers.pool import TaskFailed
+from gradsharding._tools.trials.workers.site_round import TrialSite, Work
 from gradsharding.api.pointer import Model, Pointer, SeriesState
-from gradsharding.trials.errors import TrialFailed
-from gradsharding.trials.workers.dispatch import Dispatcher
-from gradsharding.trials.workers.pool import TaskFailed
-from gradsharding.trials.workers.site_round import TrialSite, Work
 
 MODEL = Model("trial", "1.safetensors", etag="1", bytes=8)
 OPEN = Pointer("trial", SeriesState.COLLECTING, 2, 5, "trial", "2/", 1, 3, None, "Weights", MODEL)

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from gradsharding.trials.fingerprints.fingerprint import ITSELF, PYTHON, Fingerprint
-from gradsharding.trials.fingerprints.taking import take_fingerprint, take_script_fingerprint
+from gradsharding._tools.trials.fingerprints.fingerprint import ITSELF, PYTHON, Fingerprint
+from gradsharding._tools.trials.fingerprints.taking import take_fingerprint, take_script_fingerprint
 
 PROGRAM = """
 import argparse, dataclasses, functools, math
@@ -161,7 +161,7 @@ def test_strings_are_not_stored():
 
 def test_other_hash_seeds_give_the_same_fingerprint():
     program = f"""{PROGRAM}
-from gradsharding.trials.fingerprints.taking import take_fingerprint
+from gradsharding._tools.trials.fingerprints.taking import take_fingerprint
 print(take_fingerprint(train))
 """
     environment = {**os.environ, "PYTHONHASHSEED": "1"}

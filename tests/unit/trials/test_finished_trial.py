@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from gradsharding._tools.session.arguments import UsageError
+from gradsharding._tools.trials.fingerprints.changes import refuse_outdated_results
+from gradsharding._tools.trials.fingerprints.fingerprint import PYTHON
+from gradsharding._tools.trials.fingerprints.of_job import job_fingerprints
+from gradsharding._tools.trials.fingerprints.versions import COMMAND, TRAIN, Version, add_version
+from gradsharding._tools.trials.folder import TrialFolder
+from gradsharding._tools.trials.job import Job
 from gradsharding.api.series_template import SeriesTemplate
-from gradsharding.sdk.session.arguments import UsageError
-from gradsharding.trials.fingerprints.changes import refuse_outdated_results
-from gradsharding.trials.fingerprints.fingerprint import PYTHON
-from gradsharding.trials.fingerprints.of_job import job_fingerprints
-from gradsharding.trials.fingerprints.versions import COMMAND, TRAIN, Version, add_version
-from gradsharding.trials.folder import TrialFolder
-from gradsharding.trials.job import Job
 
 SERIES = SeriesTemplate(bucket="b", prefix="p/", rounds=1, deadline_seconds=1, method="FedAvg")
 JOB = Job(model=Path(), series=SERIES, sets_rounds=False, trainer="python train.py --lr 1")

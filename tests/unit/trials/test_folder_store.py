@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 from support.folder_store import FolderWeb, bucket_of, opened_folder
 
+from gradsharding._shared.store import Completion
+from gradsharding._shared.store.wire.connections import Connections
+from gradsharding._tools.trials.folder import TrialFolder, TrialRecord
+from gradsharding._tools.trials.trial_store import start_store
 from gradsharding.errors import ObjectGone, StoreRefused
-from gradsharding.store import Completion
-from gradsharding.store.wire.connections import Connections
-from gradsharding.trials.folder import TrialFolder, TrialRecord
-from gradsharding.trials.trial_store import start_store
 from gradsharding_reducer.folder_store.replies import Replaced
 from gradsharding_reducer.folder_store.s3 import respond
 from gradsharding_reducer.folder_store.storage import DataFile, Record, Storage, publish

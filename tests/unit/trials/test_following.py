@@ -7,16 +7,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradsharding.cli.comparing.runs import Run
-from gradsharding.cli.comparing.tables import note_rows
-from gradsharding.rounds.participation import SITTING_OUT, Participation
-from gradsharding.sdk.inspection.report import RoundSummary, SeriesReport
+from gradsharding._coordinator.rounds.participation import SITTING_OUT, Participation
+from gradsharding._tools.reports.report import RoundSummary, SeriesReport
+from gradsharding._tools.trials.events import Warned
+from gradsharding._tools.trials.folder import TrialFolder
+from gradsharding._tools.trials.following import Follower
+from gradsharding._tools.trials.sites.on_workers import WorkerSites
+from gradsharding._tools.watching.watcher import Snapshot
+from gradsharding.cli.reports.comparing.runs import Run
+from gradsharding.cli.reports.comparing.tables import note_rows
 from gradsharding.trials import TrialFailed
-from gradsharding.trials.events import Warned
-from gradsharding.trials.folder import TrialFolder
-from gradsharding.trials.following import Follower
-from gradsharding.trials.sites.on_workers import WorkerSites
-from gradsharding.watching.watcher import Snapshot
 
 
 def snapshot_of(*rounds, **rejections):

@@ -5,13 +5,13 @@ import threading
 import numpy as np
 import pytest
 
+from gradsharding._tools.trials.folder import TrialFolder, TrialRecord
+from gradsharding._tools.trials.job import Job
+from gradsharding._tools.trials.overwriting import overwriting
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.errors import ResourceError
 from gradsharding.sdk import UsageError
 from gradsharding.trials import simulate
-from gradsharding.trials.folder import TrialFolder, TrialRecord
-from gradsharding.trials.job import Job
-from gradsharding.trials.overwriting import overwriting
 
 
 @pytest.fixture

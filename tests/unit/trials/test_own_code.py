@@ -7,7 +7,7 @@ from importlib import import_module
 import numpy as np
 import pytest
 
-from gradsharding.trials.user_code.ownership import is_own, is_own_file
+from gradsharding._tools.trials.user_code.ownership import is_own, is_own_file
 
 
 def test_libraries_are_not_own():

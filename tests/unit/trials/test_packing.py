@@ -5,7 +5,7 @@ import pickle
 import numpy as np
 import pytest
 
-from gradsharding.trials.workers.packing import pack, unpack
+from gradsharding._tools.trials.workers.packing import pack, unpack
 
 
 def sent(value):

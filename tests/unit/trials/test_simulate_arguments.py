@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
+from gradsharding._tools.trials.python.arguments import json_values, without_flags
 from gradsharding.sdk import UsageError
 from gradsharding.trials import simulate
-from gradsharding.trials.python.arguments import json_values, without_flags
 
 
 @pytest.mark.parametrize(

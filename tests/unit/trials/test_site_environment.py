@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from gradsharding._tools.trials.job import BUCKET, PREFIX, Job
+from gradsharding._tools.trials.sites.launch import shared_environment
 from gradsharding.api.series_template import SeriesTemplate
-from gradsharding.trials.job import BUCKET, PREFIX, Job
-from gradsharding.trials.sites.launch import shared_environment
 
 
 @pytest.mark.parametrize(("kind", "threads"), [("function", "1"), ("trainer", None)])

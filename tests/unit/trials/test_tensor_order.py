@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
+from gradsharding._site.joining.weights import in_order
+from gradsharding._tools.trials.job import Job
+from gradsharding._tools.trials.sites.initial_model import tensor_order
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.client import load
-from gradsharding.joining.weights import in_order
-from gradsharding.trials.job import Job
-from gradsharding.trials.sites.initial_model import tensor_order
 
 SERIES = SeriesTemplate(bucket="b", prefix="p/", rounds=1, deadline_seconds=1, method="FedAvg")
 

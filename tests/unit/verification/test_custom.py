@@ -23,10 +23,10 @@ from support.inline_platform import InlinePlatform
 from support.round_fixtures import bucket, store
 from support.round_kit import OUTPUT, PREFIX, Clock, document, make_round, run, spec
 
-from gradsharding.custom_methods.method_file import declare
+from gradsharding._tools.custom_methods.method_file import declare
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import ResourceError, RoundFailed
-from gradsharding.reason import Reason
-from gradsharding.verification.verify import verify
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.custom.declaration import FILE_VARIABLE, MethodUnavailable
 from gradsharding_reducer.custom.loading import load
 

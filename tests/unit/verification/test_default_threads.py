@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsharding.verification.workers import default_threads
+from gradsharding._tools.verification.workers import default_threads
 
 
 @pytest.mark.parametrize(("limit_mib", "threads"), [(64, 1), (128, 1), (256, 2)])

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gradsharding.verification import quantized
+from gradsharding._tools.verification import quantized
 from gradsharding_reducer.quantization import dequantize, quantize
 
 PAGE = Path(__file__).parents[3] / "docs/reference/formats.md"

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from support.reducer.reference import NUMPY, reference_mean
 
-from gradsharding.verification import reference
-from gradsharding.verification.reference import MAX_SUM_TERMS, extend_sum
+from gradsharding._tools.verification import reference
+from gradsharding._tools.verification.reference import MAX_SUM_TERMS, extend_sum
 
 WEIGHTS = [3, 2**40 + 1, 77]
 

@@ -11,11 +11,11 @@ from support.encoded_updates import DELTAS, encoded_update
 from support.round_kit import OUTPUT, PREFIX, document, manifest, upload
 
 from gradsharding import sdk
+from gradsharding._tools.session.arguments import UsageError
+from gradsharding._tools.verification.sampling import Sample
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import ResourceError, RoundFailed
-from gradsharding.reason import Reason
-from gradsharding.sdk.session.arguments import UsageError
-from gradsharding.verification.sampling import Sample
-from gradsharding.verification.verify import verify
+from gradsharding.errors.reason import Reason
 
 __all__ = ["bucket", "command", "round_file", "wired"]
 

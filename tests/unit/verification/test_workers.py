@@ -10,9 +10,9 @@ from support.inline_platform import InlinePlatform
 from support.round_fixtures import bucket, store
 from support.round_kit import OUTPUT, PREFIX, make_round, run, spec, upload
 
-from gradsharding.verification.chunks import CHUNK_ELEMENTS
-from gradsharding.verification.verify import verify
-from gradsharding.verification.workers import READS_AHEAD, Workers
+from gradsharding._tools.verification.chunks import CHUNK_ELEMENTS
+from gradsharding._tools.verification.verify import verify
+from gradsharding._tools.verification.workers import READS_AHEAD, Workers
 from gradsharding_reducer.task import Run
 
 __all__ = ["bucket", "store"]

@@ -49,9 +49,9 @@ def demo(
     each update exceeds the reducer's memory. Means are compared with NumPy bit for bit.
     """
     with handle_interrupts("stopped the demo's store and removed its files") as interrupts:
+        from gradsharding._tools.demo.federation import Setting
+        from gradsharding._tools.demo.large import LargeRound
         from gradsharding.cli.demo_show import Demo
-        from gradsharding.demo.federation import Setting
-        from gradsharding.demo.large import LargeRound
 
         setting = Setting(rounds=rounds or (4 if quick else 10), seed=seed)
         workload = LargeRound(3, 256, seed) if quick else LargeRound(8, 512, seed)

@@ -8,14 +8,14 @@ from pathlib import Path
 
 import typer
 
+from gradsharding._site.flower_apps.initial_model import adopt_stored_model
+from gradsharding._site.flower_apps.project import FlowerApp
+from gradsharding._site.transport.connection.store import open_store
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.cli.commands.client.trainers import setup_errors
 from gradsharding.cli.flower_options import print_translation
 from gradsharding.cli.ui.terminal import print_message
-from gradsharding.client.connection.store import open_store
 from gradsharding.errors import StoreRefused
-from gradsharding.flower_apps.initial_model import adopt_stored_model
-from gradsharding.flower_apps.project import FlowerApp
 
 
 @contextmanager
@@ -50,9 +50,9 @@ def app_series(
 def _translate(
     app: FlowerApp, model: Path | None, series: SeriesTemplate, given: frozenset[str], folder: Path
 ) -> SeriesTemplate:
-    from gradsharding.flower_apps.server import run_server
-    from gradsharding.flower_apps.strategies import StrategyRun
-    from gradsharding.flower_apps.translation import Request, translate
+    from gradsharding._site.flower_apps.server import run_server
+    from gradsharding._site.flower_apps.strategies import StrategyRun
+    from gradsharding._site.flower_apps.translation import Request, translate
 
     is_secure = series.public_keys is not None
     request = Request(series=series, given=given, model=model, is_secure=is_secure)

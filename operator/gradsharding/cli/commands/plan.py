@@ -56,13 +56,13 @@ def plan(
     """Preview a round's participants, shards and memory per function."""
     wiring: Wiring = context.obj
     with handle_interrupts(), wiring.runtime(profile, endpoint) as runtime:
+        from gradsharding._tools.plans.plan import execute_plan
+        from gradsharding._tools.plans.site_needs import UnplannedRound
+        from gradsharding._tools.session.resources import read_resource
+        from gradsharding._tools.session.round_choice import checked_resource
         from gradsharding.cli.exits import DONE
         from gradsharding.cli.ui.preview import print_comparison, rows, unplanned_rows
         from gradsharding.cli.ui.terminal import print_json, print_table
-        from gradsharding.sdk.inspection.plan import execute_plan
-        from gradsharding.sdk.inspection.site_needs import UnplannedRound
-        from gradsharding.sdk.session.resources import read_resource
-        from gradsharding.sdk.session.round_choice import checked_resource
 
         resource = checked_resource(read_resource(round_file), runtime, number, output_key)
         try:

@@ -72,14 +72,14 @@ def run(
         handle_interrupts() as interrupts,
         wiring.runtime(profile, endpoint, method=method) as runtime,
     ):
+        from gradsharding._tools.running.rounds import execute_round
+        from gradsharding._tools.running.series import execute_series
+        from gradsharding._tools.session.resources import read_resource
+        from gradsharding._tools.session.series_file import SeriesFile
         from gradsharding.api.series import SeriesSpec
         from gradsharding.cli.running_series import series_callbacks, show_series
         from gradsharding.cli.ui.display import display
         from gradsharding.cli.ui.summary import summary
-        from gradsharding.sdk.rounds import execute_round
-        from gradsharding.sdk.series import execute_series
-        from gradsharding.sdk.session.resources import read_resource
-        from gradsharding.sdk.session.series_file import SeriesFile
 
         resource = read_resource(round_file)
         if platform == LOCAL.label:

@@ -14,14 +14,14 @@ import typer
 
 from gradsharding.cli.lifecycle import handle_interrupts
 from gradsharding.cli.options import Endpoint, Profile
-from gradsharding.cli.ui.page_file import check_page, write_page
+from gradsharding.cli.reports.page_file import check_page, write_page
 from gradsharding.cli.ui.terminal import print_error, print_message
 from gradsharding.cli.wiring import Wiring
 
 if TYPE_CHECKING:
+    from gradsharding._tools.watching.scalars import Export
+    from gradsharding._tools.watching.watcher import Snapshot
     from gradsharding.api.series import SeriesSpec
-    from gradsharding.watching.scalars import Export
-    from gradsharding.watching.watcher import Snapshot
 
 EPILOG = """[bold]Examples[/bold]
 
@@ -89,19 +89,19 @@ def watch(
         wiring.runtime(profile, endpoint) as runtime,
         ExitStack() as stack,
     ):
+        from gradsharding._tools.session.resources import read_series
+        from gradsharding._tools.session.series_file import SeriesFile
+        from gradsharding._tools.watching.watcher import Watcher
         from gradsharding.cli.exits import DONE, FAILED
+        from gradsharding.cli.live import showing_series
+        from gradsharding.cli.reports.long_history import announce_reading
         from gradsharding.cli.sources import is_folder
-        from gradsharding.cli.ui.live import showing_series
-        from gradsharding.cli.ui.long_history import announce_reading
         from gradsharding.errors import StoreUnreachable
-        from gradsharding.sdk.session.resources import read_series
-        from gradsharding.sdk.session.series_file import SeriesFile
-        from gradsharding.watching.watcher import Watcher
 
         is_trial = is_folder(file)
         if is_trial:
+            from gradsharding._tools.trials.folder import TrialFolder
             from gradsharding.cli.simulating.opening import opened_trial
-            from gradsharding.trials.folder import TrialFolder
 
             series, runtime = stack.enter_context(opened_trial(file, runtime))
             file = TrialFolder(file).series
@@ -140,13 +140,13 @@ def _exports(series: "SeriesSpec", directory: Path | None, uri: str | None) -> l
     if uri is not None and not uri.strip():
         raise typer.BadParameter("--mlflow needs a tracking URI, such as http://localhost:5000")
     if directory is not None:
-        from gradsharding.watching.tensorboard_export import TensorBoardExport
+        from gradsharding._tools.watching.tensorboard_export import TensorBoardExport
 
         exports.append(TensorBoardExport(directory / series.name))
     if uri is not None:
         for name, value in _MLFLOW_DEFAULTS.items():
             os.environ.setdefault(name, value)
-        from gradsharding.watching.mlflow_export import MlflowExport
+        from gradsharding._tools.watching.mlflow_export import MlflowExport
 
         output = series.template["output"]
         exports.append(MlflowExport(uri, series.name, f"{output['bucket']}/{output['key']}"))
@@ -165,7 +165,7 @@ class _Outputs:
 
     def write(self, snapshot: "Snapshot") -> str:
         """Bring all up to date, and describe those that failed."""
-        from gradsharding.watching.scalars import ExportFailed
+        from gradsharding._tools.watching.scalars import ExportFailed
 
         problems = []
         try:
@@ -180,8 +180,8 @@ class _Outputs:
         return "; ".join(problems)
 
     def _write_page(self, snapshot: "Snapshot") -> None:
-        from gradsharding.cli.ui.long_history import TERMINAL_ROUNDS
-        from gradsharding.cli.ui.series_page import series_page
+        from gradsharding.cli.reports.long_history import TERMINAL_ROUNDS
+        from gradsharding.cli.reports.series_page import series_page
 
         is_due = snapshot.has_ended or time.monotonic() >= self._page_due
         if self._html is None or snapshot == self._on_page or not is_due:
@@ -192,7 +192,7 @@ class _Outputs:
             self._page_due = time.monotonic() + _PAGE_SECONDS
 
     def _export(self, export: "Export", snapshot: "Snapshot") -> None:
-        from gradsharding.watching.scalars import new_scalars
+        from gradsharding._tools.watching.scalars import new_scalars
 
         before = self._exported.pop(export, None)  # after a failure, it needs all scalars again
         if snapshot != before:

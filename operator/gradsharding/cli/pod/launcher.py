@@ -16,15 +16,15 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from gradsharding.cli.pod.supervisor import CannotStart, Killed, Stopped, Supervisor
-from gradsharding.documents.site_failure import (
+from gradsharding._shared.documents.site_failure import (
     ENLARGE_VOLUME,
     FAILURE_VARIABLE,
     Cause,
     read_failure,
 )
-from gradsharding.documents.status_notice import KILLED_VARIABLE
-from gradsharding.model_files.filesystem import LockHeld, exclusive_lock
+from gradsharding._shared.documents.status_notice import KILLED_VARIABLE
+from gradsharding._site.model_files.filesystem import LockHeld, exclusive_lock
+from gradsharding.cli.pod.supervisor import CannotStart, Killed, Stopped, Supervisor
 
 FINISHED = 0
 INVALID = 2

@@ -8,7 +8,7 @@ import subprocess
 import time
 from collections.abc import Mapping, Sequence
 
-from gradsharding.joining.command.process_tree import ProcessTree
+from gradsharding._site.joining.command.process_tree import ProcessTree
 
 _RUN_VARIABLE = "GRADSHARDING_POD_RUN"
 _POLL_SECONDS = 0.2

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import typer
 
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.trials.folder import TrialFolder
 from gradsharding.api.series import SeriesSpec
-from gradsharding.sdk.session.resources import read_series
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.trials.folder import TrialFolder
 
 
 @contextmanager
@@ -29,7 +29,7 @@ def opened_trial(path: Path, runtime: Runtime) -> Iterator[tuple[SeriesSpec, Run
         )
     if runtime.endpoint or runtime.profile:
         raise typer.BadParameter(f"{path} has its own store. Omit --endpoint and --profile.")
-    from gradsharding.trials.trial_store import runtime_for, start_store
+    from gradsharding._tools.trials.trial_store import runtime_for, start_store
 
     in_use = (
         f"{path} is in use by gradsharding simulate or another command. Wait until that has "

@@ -6,13 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
+from gradsharding._tools.reports.report import SeriesReport
+from gradsharding._tools.trials.folder import TrialFolder
+from gradsharding._tools.trials.job import Job, OptionValue, assignments_in, option_arguments
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.cli import next_commands, series_options
 from gradsharding.cli.ui.terminal import printable
-from gradsharding.sdk.inspection.report import SeriesReport
-from gradsharding.trials.folder import TrialFolder
-from gradsharding.trials.job import Job, OptionValue, assignments_in, option_arguments
 
 _FILE = Path("series.yaml")
 _NOT_OF_INIT = ("--test", "--keep-rounds", "--node-config")

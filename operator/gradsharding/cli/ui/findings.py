@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from typing import Any
 
+from gradsharding._shared.store import Bucket
+from gradsharding._shared.store.checks import Finding, Result
+from gradsharding._shared.store.checks.site_path import ADDRESS_CHECK
 from gradsharding.cli.ui.terminal import print_table
-from gradsharding.reason import Reason
-from gradsharding.store import Bucket
-from gradsharding.store.checks import Finding, Result
-from gradsharding.store.checks.site_path import ADDRESS_CHECK
+from gradsharding.errors.reason import Reason
 
 _WORDS = {Result.HOLDS: "ok", Result.BROKEN: "NO", Result.UNTRIED: "-"}
 _WIDTH = 22

@@ -5,8 +5,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from gradsharding._shared.store.logs import outage_log, preflight_log
 from gradsharding.cli.ui.terminal import print_error, printable
-from gradsharding.store.logs import outage_log, preflight_log
 
 
 class _Handler(logging.Handler):

@@ -7,8 +7,8 @@ from typing import Any, cast
 
 from kubernetes.aio.client import ApiClient, CoreV1Api
 
+from gradsharding._coordinator.platforms.kubernetes_api import API_ERRORS
 from gradsharding.kube.invitations.secret import TYPE, Unusable
-from gradsharding.kubernetes_api import API_ERRORS
 
 Json = dict[str, Any]
 

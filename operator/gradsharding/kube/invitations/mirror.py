@@ -17,16 +17,16 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 
-from gradsharding.abbreviation import abbreviate
+from gradsharding._coordinator.members.delivery import Delivery
+from gradsharding._coordinator.rounds.state.timing import Cadence
+from gradsharding._shared.abbreviation import abbreviate
+from gradsharding._shared.store.clock import monotonic_for
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning
+from gradsharding.errors.reason import WarningCode
 from gradsharding.kube.invitations.api import SecretsApi
 from gradsharding.kube.invitations.secret import Copy, Unusable, check_writable, copy_in, patch_for
 from gradsharding.kube.runtime.timing import OperatorTiming
-from gradsharding.members.delivery import Delivery
-from gradsharding.reason import WarningCode
-from gradsharding.rounds.state.timing import Cadence
-from gradsharding.store.clock import monotonic_for
 
 log = logging.getLogger(__name__)
 

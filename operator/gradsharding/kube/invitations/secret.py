@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from gradsharding.documents.invitation import Invitation
+from gradsharding._coordinator.members.delivery import Delivery
+from gradsharding._shared.documents.invitation import Invitation
 from gradsharding.errors import ResourceError
-from gradsharding.members.delivery import Delivery
 
 TYPE = "gradsharding.dev/invitation"
 KEY = "invitation.json"

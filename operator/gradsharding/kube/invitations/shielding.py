@@ -5,11 +5,11 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from gradsharding._shared.store import Bucket
+from gradsharding._shared.store.checks.shielding import Shielding
+from gradsharding._shared.threads import in_thread
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import StoreError
-from gradsharding.store import Bucket
-from gradsharding.store.checks.shielding import Shielding
-from gradsharding.threads import in_thread
 
 log = logging.getLogger(__name__)
 

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from gradsharding.errors import ModelWarning
+from gradsharding.errors.reason import WarningCode
 from gradsharding.kube.rounds.status import set_warnings
-from gradsharding.reason import WarningCode
 
 _CODES = (WarningCode.INVITATION_SECRET_UNUSABLE, WarningCode.MEMBERS_NOT_SHIELDED)
 

@@ -10,14 +10,14 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from gradsharding.abbreviation import abbreviate
+from gradsharding._coordinator.platforms.base import one_line
+from gradsharding._coordinator.rounds.report import RESPONDED
+from gradsharding._coordinator.rounds.state.outcome import Attempt
+from gradsharding._shared.abbreviation import abbreviate
+from gradsharding.errors.reason import Reason
+from gradsharding.errors.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.kube.rounds.status import blocked_by, find_condition
 from gradsharding.kube.runtime.driver_factory import RoundIdentity
-from gradsharding.platforms.base import one_line
-from gradsharding.reason import Reason
-from gradsharding.reason.rejection_code import RejectionCode, rejection_code
-from gradsharding.rounds.report import RESPONDED
-from gradsharding.rounds.state.outcome import Attempt
 
 log = logging.getLogger(__name__)
 

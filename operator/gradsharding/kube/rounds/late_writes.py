@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from gradsharding.errors import GradsShardingError
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.rounds.reconciler import RoundReconciler
 from gradsharding.kube.rounds.status import find_condition, is_terminal, parse_time
 from gradsharding.kube.rounds.write_guard import is_missing_bucket, is_untouched
 from gradsharding.kube.runtime.availability import classify_api_error
 from gradsharding.kube.runtime.timing import OperatorTiming
-from gradsharding.reason import Reason
 
 log = logging.getLogger(__name__)
 

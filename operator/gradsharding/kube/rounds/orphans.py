@@ -8,8 +8,8 @@ the progress are in the store, and the object adds only an old spec.
 from collections.abc import Mapping
 from typing import Any
 
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.rounds.status import blocked_by, owner_of
-from gradsharding.reason import Reason
 
 SERIES_LABEL = "gradsharding.dev/series"
 NUMBER_LABEL = "gradsharding.dev/round"

@@ -8,6 +8,18 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.platforms.kubernetes_api import API_ERRORS
+from gradsharding._coordinator.rounds.report import RESPONDED
+from gradsharding._coordinator.rounds.rules.cleanup import remove_late
+from gradsharding._coordinator.rounds.rules.manifest import no_participation
+from gradsharding._coordinator.rounds.state.outcome import Attempt
+from gradsharding._coordinator.rounds.state.step import Finished, Intent, RoundPhase, Step
+from gradsharding._coordinator.rounds.state.timing import Cadence
+from gradsharding._coordinator.rounds.state.warnings import warnings_of
+from gradsharding._shared.store.wire.outages import current_outage
+from gradsharding._shared.threads import in_thread
 from gradsharding.api.members import Member
 from gradsharding.api.spec import RoundSpec, parse_round
 from gradsharding.errors import (
@@ -17,7 +29,9 @@ from gradsharding.errors import (
     StoreError,
     StoreUnreachable,
 )
-from gradsharding.execution.driver import RoundDriver
+from gradsharding.errors.reason import AnyReason, Reason
+from gradsharding.errors.reason.blocker import Blocker
+from gradsharding.errors.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.kube.rounds.events import describe_retry
 from gradsharding.kube.rounds.orphans import Orphaned, is_orphan
 from gradsharding.kube.rounds.rereading import has_left
@@ -37,20 +51,6 @@ from gradsharding.kube.runtime.reasons import blocking_reason
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.runtime.work_queue import FIRST, store_of
-from gradsharding.kubernetes_api import API_ERRORS
-from gradsharding.planning.plan import Plan
-from gradsharding.reason import AnyReason, Reason
-from gradsharding.reason.blocker import Blocker
-from gradsharding.reason.rejection_code import RejectionCode, rejection_code
-from gradsharding.rounds.report import RESPONDED
-from gradsharding.rounds.rules.cleanup import remove_late
-from gradsharding.rounds.rules.manifest import no_participation
-from gradsharding.rounds.state.outcome import Attempt
-from gradsharding.rounds.state.step import Finished, Intent, RoundPhase, Step
-from gradsharding.rounds.state.timing import Cadence
-from gradsharding.rounds.state.warnings import warnings_of
-from gradsharding.store.wire.outages import current_outage
-from gradsharding.threads import in_thread
 
 log = logging.getLogger(__name__)
 

@@ -6,20 +6,20 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from gradsharding.abbreviation import format_bytes
+from gradsharding._coordinator.rounds.report import report
+from gradsharding._coordinator.rounds.rules.platform_hold import UNUSABLE_PLATFORM
+from gradsharding._coordinator.rounds.state.rejections import RejectedUpdate
+from gradsharding._coordinator.rounds.state.step import Counts, Finished, RoundPhase
+from gradsharding._coordinator.rounds.state.warnings import merged, warnings_in
+from gradsharding._shared.abbreviation import format_bytes
+from gradsharding._shared.store import ObjectInfo
+from gradsharding._shared.store.endpoint import region_warnings
 from gradsharding.api.series import KIND as SERIES_KIND
 from gradsharding.api.series import WAIT
 from gradsharding.errors import ModelWarning
-from gradsharding.reason import AnyReason, Group, Reason
-from gradsharding.reason.blocker import Blocker
-from gradsharding.reason.warning_code import WHILE_COLLECTING
-from gradsharding.rounds.report import report
-from gradsharding.rounds.rules.platform_hold import UNUSABLE_PLATFORM
-from gradsharding.rounds.state.rejections import RejectedUpdate
-from gradsharding.rounds.state.step import Counts, Finished, RoundPhase
-from gradsharding.rounds.state.warnings import merged, warnings_in
-from gradsharding.store import ObjectInfo
-from gradsharding.store.endpoint import region_warnings
+from gradsharding.errors.reason import AnyReason, Group, Reason
+from gradsharding.errors.reason.blocker import Blocker
+from gradsharding.errors.reason.warning_code import WHILE_COLLECTING
 
 Json = dict[str, Any]
 

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, cast
 from gradsharding.errors import StoreRefused
 
 if TYPE_CHECKING:
+    from gradsharding._shared.store import Bucket
     from gradsharding.api.spec import RoundSpec
     from gradsharding.kube.runtime.driver_factory import OpenBucket
-    from gradsharding.store import Bucket
 
 UNTOUCHED = "gradsharding.dev/store-untouched"
 """The annotation. Its value is the round's UID, so that a copy on another round proves nothing."""

@@ -19,9 +19,9 @@ from kubernetes.aio.client import (
     V1Preconditions,
 )
 
+from gradsharding._coordinator.platforms.kubernetes_api import API_ERRORS
 from gradsharding.errors import SettingsError
 from gradsharding.kube.runtime.secrets import SecretUnusable
-from gradsharding.kubernetes_api import API_ERRORS
 
 log = logging.getLogger(__name__)
 

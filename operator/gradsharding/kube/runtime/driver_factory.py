@@ -9,29 +9,29 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NoReturn
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.execution.retries import Pauses
+from gradsharding._coordinator.planning.inputs.noise import MIN_SECRET_BYTES
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.base import FunctionSpec, Platform, WaitReason
+from gradsharding._coordinator.platforms.registry import measured_cost
+from gradsharding._coordinator.rounds.options import CurrentMembers, RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.results import unusable_updates
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._coordinator.rounds.wait_policy import SERIES, SINGLE_ROUND
+from gradsharding._shared.store import Bucket
+from gradsharding._shared.store.credentials import Provider
+from gradsharding._shared.store.wire.checked_pool import CheckHost
+from gradsharding._shared.threads import in_thread
 from gradsharding.api.platforms import Declaration, declared
 from gradsharding.api.spec import VIRTUAL_HOST, RoundSpec
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.execution.retries import Pauses
 from gradsharding.kube.runtime.api import KubeApi
 from gradsharding.kube.runtime.endpoints import check_endpoint, checked_addresses
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable, text
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.work_queue import WorkQueue
-from gradsharding.planning.inputs.noise import MIN_SECRET_BYTES
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.base import FunctionSpec, Platform, WaitReason
-from gradsharding.platforms.registry import measured_cost
-from gradsharding.rounds.options import CurrentMembers, RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.rounds.results import unusable_updates
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.rounds.wait_policy import SERIES, SINGLE_ROUND
-from gradsharding.store import Bucket
-from gradsharding.store.credentials import Provider
-from gradsharding.store.wire.checked_pool import CheckHost
-from gradsharding.threads import in_thread
 from gradsharding_reducer.network.addresses import Resolve
 
 MAX_CERTIFICATE_BYTES = 128_000

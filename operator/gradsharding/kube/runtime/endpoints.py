@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator
 from fnmatch import fnmatchcase
 from urllib.parse import urlsplit
 
+from gradsharding._shared.store.endpoint import aws_endpoint, bucket_origin, is_aws
 from gradsharding.errors import StoreError
-from gradsharding.store.endpoint import aws_endpoint, bucket_origin, is_aws
 from gradsharding_reducer.network.addresses import (
     Resolve,
     is_listed,

@@ -8,9 +8,9 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.core import CounterMetricFamily
 from prometheus_client.registry import Collector
 
-from gradsharding.rounds.report import RESPONDED
-from gradsharding.rounds.state.outcome import Attempt
-from gradsharding.store.wire.requests import LAGGED_REQUESTS
+from gradsharding._coordinator.rounds.report import RESPONDED
+from gradsharding._coordinator.rounds.state.outcome import Attempt
+from gradsharding._shared.store.wire.requests import LAGGED_REQUESTS
 
 
 class _LaggedRequests(Collector):

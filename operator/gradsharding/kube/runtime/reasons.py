@@ -7,9 +7,9 @@ from gradsharding.errors import (
     StoreUnsupported,
     TooManyObjects,
 )
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.runtime.endpoints import EndpointRefused
 from gradsharding.kube.runtime.secrets import SecretUnusable
-from gradsharding.reason import Reason
 
 # Subclasses come before StoreError.
 _REASONS = {

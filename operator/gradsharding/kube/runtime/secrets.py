@@ -6,9 +6,9 @@ import base64
 import binascii
 from collections.abc import Mapping
 
+from gradsharding._shared.store.credentials import Credentials
 from gradsharding.api.secrets import AWS_KEYS, missing_key_message, read_credentials
 from gradsharding.errors import GradsShardingError, ResourceError, StoreRefused
-from gradsharding.store.credentials import Credentials
 
 
 class SecretUnusable(GradsShardingError):

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
+from gradsharding._coordinator.platforms.aws_lambda.build import ALLOWED
+from gradsharding._coordinator.platforms.knative.service import PodSettings
 from gradsharding.errors import SettingsError
-from gradsharding.platforms.aws_lambda.build import ALLOWED
-from gradsharding.platforms.knative.service import PodSettings
 
 PREFIX = "GRADSHARDING_"
 DEFAULT_ENDPOINTS = ("*.svc", "*.svc.cluster.local", "s3.*.amazonaws.com", "s3.*.amazonaws.com.cn")

@@ -17,21 +17,21 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from gradsharding._coordinator.series.prefix_owner import OWNER_SUFFIX
+from gradsharding._coordinator.series.session import SeriesBlocked
+from gradsharding._shared.documents.shapes import DocumentError, load, record, scalar
 from gradsharding.api.series import NUMBER
-from gradsharding.documents.shapes import DocumentError, load, record, scalar
 from gradsharding.errors import StoreRefused
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.runtime.work_queue import store_of
 from gradsharding.kube.series.api import Conflict
 from gradsharding.kube.series.status import is_over, succeeded
-from gradsharding.reason import Reason
-from gradsharding.series.prefix_owner import OWNER_SUFFIX
-from gradsharding.series.session import SeriesBlocked
 from gradsharding_reducer.task import canonical_json
 
 if TYPE_CHECKING:
+    from gradsharding._shared.store import Bucket
     from gradsharding.kube.series.api import SeriesApi
     from gradsharding.kube.series.store_calls import StoreCalls
-    from gradsharding.store import Bucket
 
 log = logging.getLogger(__name__)
 

@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from gradsharding._coordinator.rounds.state.timing import SpinGuard
+from gradsharding._coordinator.series.stepping.step import RUNNING_SECONDS
 from gradsharding.errors import GradsShardingError
 from gradsharding.kube.invitations.shielding import accepts_insecure_store
 from gradsharding.kube.rounds.orphans import series_of
@@ -25,8 +27,6 @@ from gradsharding.kube.runtime.availability import Backoff, classify_api_error
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.series.gauges import SeriesGauges, blocking_reason_of
 from gradsharding.kube.series.status import is_over
-from gradsharding.rounds.state.timing import SpinGuard
-from gradsharding.series.stepping.step import RUNNING_SECONDS
 
 if TYPE_CHECKING:
     import kopf

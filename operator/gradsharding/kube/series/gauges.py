@@ -12,8 +12,8 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from gradsharding.api.series import FAIL
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.rounds.status import find_condition, parse_time
-from gradsharding.reason import Reason
 
 _LABELS = ("series_namespace", "series")
 """Not ``namespace``, which Prometheus sets to the namespace of the operator's pod."""

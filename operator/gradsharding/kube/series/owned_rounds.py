@@ -4,6 +4,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from gradsharding._coordinator.rounds.state.rejections import RejectedUpdate, RoundRejections
+from gradsharding._coordinator.series.actions import OwnedRound
+from gradsharding._coordinator.series.progress import RoundEnd
 from gradsharding.api.members import EVALUATOR
 from gradsharding.api.secure import FIELD as SECURE
 from gradsharding.api.series import WAIT, SeriesSpec
@@ -29,9 +32,6 @@ from gradsharding.kube.rounds.status import (
     owner_of,
     parse_time,
 )
-from gradsharding.rounds.state.rejections import RejectedUpdate, RoundRejections
-from gradsharding.series.actions import OwnedRound
-from gradsharding.series.progress import RoundEnd
 
 TRIES = "gradsharding.dev/try"
 """Annotation: the number of runs of this round number, including this one."""

@@ -7,6 +7,9 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from gradsharding._coordinator.rounds.state.warnings import warnings_in
+from gradsharding.errors.reason import Reason, WarningCode
+from gradsharding.errors.reason.warning_code import WHILE_COLLECTING
 from gradsharding.kube.rounds.events import Event
 from gradsharding.kube.rounds.status import (
     condition,
@@ -14,14 +17,11 @@ from gradsharding.kube.rounds.status import (
     set_warnings,
     stamp_conditions,
 )
-from gradsharding.reason import Reason, WarningCode
-from gradsharding.reason.warning_code import WHILE_COLLECTING
-from gradsharding.rounds.state.warnings import warnings_in
 
 if TYPE_CHECKING:
+    from gradsharding._coordinator.series.housekeeping.maintenance import SeriesStanding
+    from gradsharding._coordinator.series.stepping.position import SeriesPosition
     from gradsharding.errors import ModelWarning
-    from gradsharding.series.housekeeping.maintenance import SeriesStanding
-    from gradsharding.series.stepping.position import SeriesPosition
 
 Json = dict[str, Any]
 

@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from gradsharding._shared.store.wire.outages import current_outage
+from gradsharding._shared.threads import in_thread
 from gradsharding.errors import StoreUnreachable
-from gradsharding.store.wire.outages import current_outage
-from gradsharding.threads import in_thread
 
 T = TypeVar("T")
 

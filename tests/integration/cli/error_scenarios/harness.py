@@ -12,12 +12,12 @@ from support.round_kit import manifest
 from support.scripted_server import passed_on, refusal
 from support.update_files import update
 
+from gradsharding._coordinator.platforms.base import FunctionFailed
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._shared.store.wire.retry import RetryPolicy
+from gradsharding._tools.session import connections
 from gradsharding.cli import main
 from gradsharding.cli.wiring import Wiring
-from gradsharding.platforms.base import FunctionFailed
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.sdk.session import connections
-from gradsharding.store.wire.retry import RetryPolicy
 
 PREFIX = "r/updates/"
 OUTPUT = "r/model.safetensors"

@@ -7,13 +7,13 @@ from datetime import timedelta
 import pytest
 from support.round_kit import checkpoint, tensors
 
+from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._site.transport.objects.folder import stored_etag
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.client import Federation, UrlAccess, download, upload
-from gradsharding.client.objects.folder import stored_etag
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding.formats.names import INDEX_NAME
-from gradsharding.members.issuing import Issuer, UrlRequest
-from gradsharding.rounds.collection.collect import Collector
 
 FIRST, FILE = "model-00001-of-00003.safetensors", "model-00002-of-00003.safetensors"
 

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
+from gradsharding._site.model_files.growing import GrowingFile
+from gradsharding._site.transport.objects.verifying import Verifier
 from gradsharding.client import upload
-from gradsharding.client.objects.verifying import Verifier
 from gradsharding.errors import StoreUnreachable, UpdateError
-from gradsharding.model_files.growing import GrowingFile
 
 PART = 5 << 20
 

@@ -12,10 +12,10 @@ import pytest
 import safetensors.numpy
 from support.scripted_server import passed_on, serving
 
+from gradsharding._site.transport.objects.options import DownloadOptions
+from gradsharding._site.transport.objects.receiving import PartialDownload, Source
+from gradsharding._site.transport.sources.content import MemoryContent
 from gradsharding.client import Store, upload
-from gradsharding.client.objects.options import DownloadOptions
-from gradsharding.client.objects.receiving import PartialDownload, Source
-from gradsharding.client.sources.content import MemoryContent
 from gradsharding.errors import StoreRefused, UpdateError
 from gradsharding_reducer import kernels
 
@@ -112,7 +112,7 @@ def test_partial_file_that_changes_after_it_was_hashed_is_rejected(
 
 def test_hashing_one_message_loads_neither_numpy_nor_ctypes():
     program = (
-        "import sys; from gradsharding.client.sources.digests import md5_each;"
+        "import sys; from gradsharding._site.transport.sources.digests import md5_each;"
         "print(*md5_each([[b'a']], 1), *{'numpy', 'ctypes'} & sys.modules.keys())"
     )
     printed = subprocess.check_output([sys.executable, "-c", program], text=True)

@@ -14,13 +14,13 @@ import safetensors
 import safetensors.numpy
 from support.scripted_server import Reply, refusal, serving
 
+from gradsharding._site.model_files.filesystem import exclusive_lock
+from gradsharding._site.model_files.locating import locate
+from gradsharding._site.transport.objects.options import parse_shard_size
 from gradsharding.cli import main
 from gradsharding.client import async_download, download, load
-from gradsharding.client.objects.options import parse_shard_size
 from gradsharding.errors import StoreRefused
 from gradsharding.formats.safetensors import write_packed
-from gradsharding.model_files.filesystem import exclusive_lock
-from gradsharding.model_files.locating import locate
 
 INDEX = "model.safetensors.index.json"
 METADATA = {"format": "pt", "note": "kept"}

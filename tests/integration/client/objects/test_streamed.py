@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from support.servers import HttpServer
 
+from gradsharding._shared.documents.urls import UpdateUrls
 from gradsharding.client import RetryPolicy, UrlAccess, UrlSet, upload
-from gradsharding.documents.urls import UpdateUrls
 from gradsharding.errors import UpdateError
 
 KEY, SIZE = "7/a.safetensors", 64 << 20

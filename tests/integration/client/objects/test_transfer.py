@@ -17,6 +17,10 @@ import pytest
 import safetensors.numpy
 from support.scripted_server import Reply, passed_on, refusal, serving
 
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._site.transport.connection.parallel import run_all
+from gradsharding._site.transport.objects.options import DownloadOptions
+from gradsharding._site.transport.objects.receiving import PartialDownload, source_of
 from gradsharding.client import (
     RetryPolicy,
     Store,
@@ -26,11 +30,7 @@ from gradsharding.client import (
     load,
     upload,
 )
-from gradsharding.client.connection.parallel import run_all
-from gradsharding.client.objects.options import DownloadOptions
-from gradsharding.client.objects.receiving import PartialDownload, source_of
 from gradsharding.errors import ObjectGone, StoreRefused, StoreUnreachable, UpdateError
-from gradsharding.rounds.collection.collect import Collector
 
 MIB = 1 << 20
 PART = 5 * MIB

@@ -11,11 +11,11 @@ from support.masks import add_streams
 from support.secure_kit import MemoryRound, identity_of
 from support.secure_sites import BASE, STEPS, trained
 
+from gradsharding._shared.secure import shamir
+from gradsharding._shared.secure.phases import Phase, ProtocolError
 from gradsharding.api.pointer import SeriesState, Validation
 from gradsharding.client import RosterChanged, TooLate
 from gradsharding.errors import ResourceError, UpdateError
-from gradsharding.secure import shamir
-from gradsharding.secure.phases import Phase, ProtocolError
 
 PHASES = list(Phase)
 

@@ -14,13 +14,13 @@ import pytest
 from support.memory_store import MemoryStore
 from support.secure_sites import BASE, STEPS, Board, eventually
 
+from gradsharding._shared.documents.invitation import parse_access
+from gradsharding._shared.documents.urls import UpdateUrls
+from gradsharding._shared.secure.phases import Phase, notice_key
+from gradsharding._site.model_files.masking import ValueOutOfRange
 from gradsharding.cli import main
 from gradsharding.cli.exits import FAILED
-from gradsharding.documents.invitation import parse_access
-from gradsharding.documents.urls import UpdateUrls
 from gradsharding.errors import ResourceError
-from gradsharding.model_files.masking import ValueOutOfRange
-from gradsharding.secure.phases import Phase, notice_key
 
 
 class NoticeBoard(Board):

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from support.secure_sites import BASE, STEPS, eventually, trained
 
+from gradsharding._shared.secure.phases import Phase, ProtocolError, message_key
+from gradsharding._site.federation.errors import TooLate
+from gradsharding._site.federation.secure.ledger import Ledger
 from gradsharding.api.pointer import SeriesState
-from gradsharding.client.errors import TooLate
-from gradsharding.client.secure.ledger import Ledger
-from gradsharding.secure.phases import Phase, ProtocolError, message_key
 
 
 def restart(board, name):

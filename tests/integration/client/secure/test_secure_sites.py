@@ -20,18 +20,18 @@ from support.memory_store import MemoryStore
 from support.secure_kit import identity_of
 from support.secure_sites import BASE, STEPS, Board, eventually, metadata_of, trained
 
+from gradsharding._shared.secure import shamir
+from gradsharding._shared.secure.phases import Phase
+from gradsharding._site.federation.secure.identity_file import create_identity, read_identity
+from gradsharding._site.federation.series_check import check_for_pointer
+from gradsharding._site.model_files.locating import locate
+from gradsharding._site.model_files.masking import ValueOutOfRange
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import AsyncFederation, Federation, RosterChanged, Store, TooLate, upload
-from gradsharding.client.secure.identity_file import create_identity, read_identity
-from gradsharding.client.series.series_check import check_for_pointer
 from gradsharding.errors import ResourceError, StoreRefused, UpdateError
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.masked import MASKED
 from gradsharding.formats.metadata.metrics import METRICS
-from gradsharding.model_files.locating import locate
-from gradsharding.model_files.masking import ValueOutOfRange
-from gradsharding.secure import shamir
-from gradsharding.secure.phases import Phase
 
 
 def assert_mean_of(board, names):

@@ -14,17 +14,17 @@ import pytest
 import safetensors.numpy
 from support.secure_sites import BASE, STEPS, eventually, trained
 
+from gradsharding._shared.documents.site_failure import FAILURE_VARIABLE, Cause, read_failure
+from gradsharding._shared.secure.context import assignment_digest
+from gradsharding._shared.secure.model_digest import model_digest
+from gradsharding._shared.secure.phases import Phase, ProtocolError
+from gradsharding._site.federation.assignment import shared_values
+from gradsharding._site.federation.secure.ledger import Ledger
+from gradsharding._site.joining.command.environment import trainer_environment
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.cli import main
 from gradsharding.client import Assignment, TooLate
-from gradsharding.client.secure.ledger import Ledger
-from gradsharding.client.series.assignment import shared_values
-from gradsharding.documents.site_failure import FAILURE_VARIABLE, Cause, read_failure
 from gradsharding.errors import ResourceError
-from gradsharding.joining.command.environment import trainer_environment
-from gradsharding.secure.context import assignment_digest
-from gradsharding.secure.model_digest import model_digest
-from gradsharding.secure.phases import Phase, ProtocolError
 
 posix_only = pytest.mark.skipif(sys.platform == "win32", reason="needs sh, links and file modes")
 

@@ -17,9 +17,9 @@ from support.stepped_series import (
     update_key,
 )
 
+from gradsharding._shared.documents.sit_out import is_notice
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import main
-from gradsharding.documents.sit_out import is_notice
 
 
 @pytest.fixture

@@ -9,13 +9,13 @@ from support.memory_store import MemoryStore
 from support.scripted_server import Reply, serving
 from support.stepped_series import SteppedSeries, model_key
 
+from gradsharding._coordinator.rounds.collection import config_files
+from gradsharding._shared.documents.config_limits import MAX_BYTES, MAX_FILES, MAX_TOTAL_BYTES
+from gradsharding._shared.documents.urls import ConfigUrl, Read
+from gradsharding._shared.store.s3.s3_bucket import MAX_SMALL_OBJECT
 from gradsharding.cli import main
 from gradsharding.client import Federation, UrlAccess, UrlSet, download
-from gradsharding.documents.config_limits import MAX_BYTES, MAX_FILES, MAX_TOTAL_BYTES
-from gradsharding.documents.urls import ConfigUrl, Read
 from gradsharding.errors import StoreRefused
-from gradsharding.rounds.collection import config_files
-from gradsharding.store.s3.s3_bucket import MAX_SMALL_OBJECT
 
 NAMES = ("config.json", "vocab.txt")
 

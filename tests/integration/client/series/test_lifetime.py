@@ -11,9 +11,9 @@ from support.memory_store import MemoryStore
 from support.secure_sites import Board, eventually
 from support.stepped_series import initial_tensors, noise
 
+from gradsharding._shared.secure.phases import Phase
 from gradsharding.cli import main
 from gradsharding.client import Assignment, AsyncFederation
-from gradsharding.secure.phases import Phase
 
 
 @pytest.fixture

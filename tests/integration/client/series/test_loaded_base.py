@@ -8,22 +8,22 @@ from support.memory_store import MemoryStore
 from support.stepped_series import POINTER, SteppedSeries, model_key, noise, update_key
 from support.sweeps import soak
 
+from gradsharding._shared.transfer_sizes import MAX_PUT_BYTES
+from gradsharding._site.federation.local_update import local_update
+from gradsharding._site.federation.transfers.restored import restored_weights
+from gradsharding._site.model_files import floats
+from gradsharding._site.model_files.compressing import DeltaRules
+from gradsharding._site.model_files.locating import locate
+from gradsharding._site.model_files.masking import pair_tensors
+from gradsharding._site.model_files.overlay import overlay
+from gradsharding._site.model_files.reading import stored_tensors
+from gradsharding._site.model_files.writing import TensorToWrite, write_update
+from gradsharding._site.transport.sources.shards import OpenFiles
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.series import parse_series
 from gradsharding.client import Federation, UrlAccess
-from gradsharding.client.series.local_update import local_update
-from gradsharding.client.series.transfers.restored import restored_weights
-from gradsharding.client.sources.shards import OpenFiles
 from gradsharding.errors import UpdateError
-from gradsharding.model_files import floats
-from gradsharding.model_files.compressing import DeltaRules
-from gradsharding.model_files.locating import locate
-from gradsharding.model_files.masking import pair_tensors
-from gradsharding.model_files.overlay import overlay
-from gradsharding.model_files.reading import stored_tensors
-from gradsharding.model_files.writing import TensorToWrite, write_update
 from gradsharding.numpy import save_update
-from gradsharding.transfer_sizes import MAX_PUT_BYTES
-from gradsharding.verification.verify import verify
 
 INITIAL = {
     "frozen": np.concatenate([noise(1), noise(2)[:7]]),  # more than one tile

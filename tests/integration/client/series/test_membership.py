@@ -18,11 +18,11 @@ from support.memory_store import MemoryStore
 from support.stepped_series import POINTER, initial_tensors, model_key, noise, update_key
 from support.sweeps import soak
 
+from gradsharding._shared.documents.invitation import AccessDocument, read_urls
+from gradsharding._site.federation.access.renewal import InvitationRenewal
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import main
 from gradsharding.client import AsyncFederation, Federation, MemberRemoved, TooLate, UrlSet
-from gradsharding.client.series.access.renewal import InvitationRenewal
-from gradsharding.documents.invitation import AccessDocument, read_urls
 from gradsharding.errors import ResourceError, StoreRefused
 
 posix_only = pytest.mark.skipif(sys.platform == "win32", reason="needs sh and file modes")

@@ -5,8 +5,8 @@ from dataclasses import replace
 import numpy as np
 import safetensors.numpy
 
+from gradsharding._site.federation.model_check import read_model_header
 from gradsharding.api.pointer import Model
-from gradsharding.client.series.model_check import read_model_header
 
 B = np.ones(2, np.float32)
 

@@ -14,13 +14,13 @@ from support.memory_store import MemoryStore
 from support.slow_site_series import MAX_STALENESS, LateSeries
 from support.stepped_series import POINTER, initial_tensors, model_key, noise, update_key
 
+from gradsharding._shared.documents.invitation import Receipt
+from gradsharding._shared.store.wire.response import Response
+from gradsharding._site.federation.deadline import DeadlineEstimate
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.cli import main
 from gradsharding.client import AsyncFederation, TooLate, load
-from gradsharding.client.series.deadline import DeadlineEstimate
-from gradsharding.documents.invitation import Receipt
 from gradsharding.errors import ObjectGone, UpdateError
-from gradsharding.store.wire.response import Response
 
 posix_only = pytest.mark.skipif(sys.platform == "win32", reason="the trainers are shell scripts")
 

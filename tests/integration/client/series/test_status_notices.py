@@ -18,24 +18,24 @@ from support.memory_store import MemoryStore
 from support.series_kit import series
 from support.stepped_series import initial_tensors
 
-from gradsharding.api.series import parse_series
-from gradsharding.cli import main
-from gradsharding.cli.ui.live import facts
-from gradsharding.cli.ui.members import member_table
-from gradsharding.client import AsyncFederation, Federation
-from gradsharding.client.series import status_sender
-from gradsharding.documents.status_notice import (
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._shared.documents.status_notice import (
     KILLED_VARIABLE,
     OPT_OUT_VARIABLE,
     SiteState,
     status_key,
 )
+from gradsharding._site.federation import status_sender
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.session.series_file import SeriesFile
+from gradsharding._tools.watching.watcher import Watcher
+from gradsharding.api.series import parse_series
+from gradsharding.cli import main
+from gradsharding.cli.live import facts
+from gradsharding.cli.reports.members import member_table
+from gradsharding.client import AsyncFederation, Federation
 from gradsharding.errors import StoreRefused
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.sdk.session.series_file import SeriesFile
-from gradsharding.series.access import MemberServices
-from gradsharding.watching.watcher import Watcher
 
 MODEL = "digits/0/model.safetensors"
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
+from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding.client import UrlAccess, upload
-from gradsharding.members.issuing import Issuer, UrlRequest
 
 
 @pytest.fixture(autouse=True)

@@ -15,14 +15,14 @@ from support.encoded_updates import encoded_checkpoint
 from support.round_kit import tensors
 from support.sharded_folders import metadata_in, save_shards
 
+from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._shared.transfer_sizes import PART_BYTES
+from gradsharding._site.transport.sources.shards import OpenFiles, as_one_file, open_shards
 from gradsharding.client import UrlAccess, load, upload
-from gradsharding.client.sources.shards import OpenFiles, as_one_file, open_shards
 from gradsharding.errors import UpdateError
 from gradsharding.formats.model_config import marked_meaning
 from gradsharding.formats.names import INDEX_NAME
-from gradsharding.members.issuing import Issuer, UrlRequest
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.transfer_sizes import PART_BYTES
 
 PART = 5 << 20
 FIRST = "model-00001-of-00003.safetensors"

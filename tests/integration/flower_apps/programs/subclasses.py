@@ -7,9 +7,9 @@ import numpy as np
 from flwr.app import ArrayRecord, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedTrimmedAvg
 
-from gradsharding.flower_apps.aggregation import Aggregator, ModelChanged
-from gradsharding.flower_apps.internals import new_context
-from gradsharding.flower_apps.strategies import MessageRun
+from gradsharding._site.flower_apps.aggregation import Aggregator, ModelChanged
+from gradsharding._site.flower_apps.internals import new_context
+from gradsharding._site.flower_apps.strategies import MessageRun
 
 # As after compression, it is not what Flower would compute.
 MODEL = {"0": np.array([3.001])}

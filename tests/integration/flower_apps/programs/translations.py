@@ -14,15 +14,15 @@ from flwr.server import strategy as old
 from flwr.serverapp import ServerApp
 from flwr.serverapp import strategy as new
 
+from gradsharding._site.flower_apps.arrays import from_record, to_record
+from gradsharding._site.flower_apps.client import reply_metrics, reply_weights
+from gradsharding._site.flower_apps.instructions import read_instructions
+from gradsharding._site.flower_apps.internals import check_client
+from gradsharding._site.flower_apps.project import FlowerApp
+from gradsharding._site.flower_apps.server import run_server
+from gradsharding._site.flower_apps.translation import Request, translate
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.errors import GradsShardingError
-from gradsharding.flower_apps.arrays import from_record, to_record
-from gradsharding.flower_apps.client import reply_metrics, reply_weights
-from gradsharding.flower_apps.instructions import read_instructions
-from gradsharding.flower_apps.internals import check_client
-from gradsharding.flower_apps.project import FlowerApp
-from gradsharding.flower_apps.server import run_server
-from gradsharding.flower_apps.translation import Request, translate
 
 ZEROS = np.zeros(2, np.float32)
 NAMED = ArrayRecord({"w": Array(ZEROS)})

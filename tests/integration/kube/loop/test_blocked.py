@@ -6,9 +6,9 @@ from support.inline_platform import InlinePlatform
 from support.operator_series import Training
 from support.round_kit import NO_PAUSES, OUTPUT, tensors, upload
 
-from gradsharding.platforms.base import Throttled, not_starting
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.timing import Timing
+from gradsharding._coordinator.platforms.base import Throttled, not_starting
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding.errors.reason import Reason
 
 QUOTA = "FailedCreate: exceeded quota: pods"
 

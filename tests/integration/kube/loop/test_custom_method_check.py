@@ -8,8 +8,8 @@ from support.operator_series import Training
 from support.round_kit import tensors, upload
 from support.series_kit import POINTER
 
-from gradsharding.custom_methods.method_file import declare
-from gradsharding.platforms.method_check import require_passed
+from gradsharding._coordinator.platforms.method_check import require_passed
+from gradsharding._tools.custom_methods.method_file import declare
 from gradsharding_reducer.custom.check_documents import check_request
 from gradsharding_reducer.custom.declaration import FILE_VARIABLE
 from gradsharding_reducer.entrypoints.method_check import check_method

@@ -5,8 +5,8 @@ import time
 from support.member_series import UPDATES, invite, members
 from support.operator_series import Training
 
+from gradsharding._coordinator.series.access import MemberServices
 from gradsharding.api.series import parse_series
-from gradsharding.series.access import MemberServices
 
 
 def test_series_creates_no_round_until_enough_members_are_invited_again(world, eager):

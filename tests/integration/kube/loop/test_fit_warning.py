@@ -6,7 +6,7 @@ from support.large_model import enlarge
 from support.operator_series import Training
 from support.round_kit import upload
 
-from gradsharding.rounds.state.warnings import warnings_in
+from gradsharding._coordinator.rounds.state.warnings import warnings_in
 
 MODEL = "digits/0/model.safetensors"
 CODE = "RoundMayNotFit"

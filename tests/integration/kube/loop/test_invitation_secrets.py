@@ -12,11 +12,11 @@ from support.member_series import UPDATES, access_document, invite, members
 from support.operator_series import FEDAVG, Training
 from support.operators import FAST
 
+from gradsharding._coordinator.series.access import MemberServices
+from gradsharding._shared.store.checks.shielding import Shielding
 from gradsharding.api.series import parse_series
 from gradsharding.kube.invitations.shielding import INSECURE
 from gradsharding.kube.series.owned_rounds import RESOURCE_FIELDS
-from gradsharding.series.access import MemberServices
-from gradsharding.store.checks.shielding import Shielding
 
 UNUSABLE = "InvitationSecretUnusable"
 

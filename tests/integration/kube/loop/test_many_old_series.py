@@ -24,13 +24,18 @@ from support.ports import reserve_ports
 from support.series_kit import series as series_resource
 from support.strict_s3.served_memory import ServedMemory
 
+from gradsharding._coordinator.rounds.results import committed_manifest
+from gradsharding._coordinator.series.session import SeriesSession
+from gradsharding._coordinator.series.stepping.step import SeriesStepper
+from gradsharding._coordinator.series.summary import (
+    commit_of,
+    read_summary,
+    summary_key,
+    write_summary,
+)
+from gradsharding._shared.documents.keys import MANIFEST_SUFFIX
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import parse_series
-from gradsharding.documents.keys import MANIFEST_SUFFIX
-from gradsharding.rounds.results import committed_manifest
-from gradsharding.series.session import SeriesSession
-from gradsharding.series.stepping.step import SeriesStepper
-from gradsharding.series.summary import commit_of, read_summary, summary_key, write_summary
 
 COUNT = int(os.environ.get("SOAK_SERIES", "300"))
 AGE = 1000

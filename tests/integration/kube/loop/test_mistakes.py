@@ -4,7 +4,7 @@ import safetensors.numpy
 from support.operator_series import FEDAVG, Training
 from support.round_kit import tensors, upload
 
-from gradsharding.rounds.state.warnings import warnings_in
+from gradsharding._coordinator.rounds.state.warnings import warnings_in
 
 
 def codes(training):

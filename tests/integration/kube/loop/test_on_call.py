@@ -13,8 +13,8 @@ from support.operators import FAST
 from support.round_kit import manifest
 
 from gradsharding.errors import RoundFailed, StoreRefused, StoreUnreachable
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.runtime.availability import Backoff
-from gradsharding.reason import Reason
 
 ROUNDS_PATH = f"/apis/gradsharding.dev/v1alpha1/namespaces/{NAMESPACE}/aggregationrounds"
 

@@ -6,7 +6,7 @@ from support.member_series import UPDATES, members
 from support.operator_series import Training
 from support.operators import FAST
 
-from gradsharding.rounds.state.timing import Timing
+from gradsharding._coordinator.rounds.state.timing import Timing
 
 RARELY = {"round_timing": Timing(shortest=0.05, longest=3600.0, ask_again=0.001)}
 

@@ -8,10 +8,10 @@ from support.kubernetes_mock import LIMIT
 from support.operators import noise
 from support.round_kit import OUTPUT
 
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.base import OutOfMemory
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.kube.runtime.endpoints import checked_addresses
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.base import OutOfMemory
 
 STORE = "http://store.svc:9000"
 UNREACHABLE = (StoreUnreachable("injected outage"), "StoreUnreachable", "unreachable")

@@ -14,7 +14,7 @@ from support.operators import FAST, KEYS
 from support.round_kit import keys_under, tensors, upload
 from support.secure_kit import SERIES_ID, MemoryRound, identity_of, make_roster
 
-from gradsharding.secure.phases import Phase, message_key
+from gradsharding._shared.secure.phases import Phase, message_key
 
 PREFIX = "digits/1/updates/"
 

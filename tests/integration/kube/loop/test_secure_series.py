@@ -7,8 +7,8 @@ from support.operator_series import Training
 from support.round_kit import tensors
 from support.secure_kit import SERIES_ID, MemoryRound, identity_of, make_roster
 
-from gradsharding.secure.model_digest import model_digest
-from gradsharding.secure.phases import Phase, message_key, published_key
+from gradsharding._shared.secure.model_digest import model_digest
+from gradsharding._shared.secure.phases import Phase, message_key, published_key
 
 NAMES, PREFIX = "abcd", "digits/1/updates/"
 

@@ -12,11 +12,11 @@ from support.round_kit import keys_under, tensors, upload
 from support.series_kit import POINTER, fill_with_partial_loss
 from support.soak_cases import soak_except
 
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.errors import StoreRefused
 from gradsharding.kube.series.owned_rounds import round_body
-from gradsharding.verification.verify import verify
 
 
 @pytest.fixture

@@ -10,10 +10,10 @@ from support.operator_series import Training
 from support.strict_s3.messages import error
 from support.strict_s3.served_memory import ServedMemory
 
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.wiring import RETRY_POLICY
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 
 class FreezableStore(ServedMemory):

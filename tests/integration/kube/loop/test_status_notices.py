@@ -4,8 +4,8 @@ from support.member_series import UPDATES, members
 from support.operator_series import Training
 from support.round_kit import tensors, upload
 
-from gradsharding.documents.status_notice import SiteState, status_key
-from gradsharding.rounds.state.warnings import warnings_in
+from gradsharding._coordinator.rounds.state.warnings import warnings_in
+from gradsharding._shared.documents.status_notice import SiteState, status_key
 
 CODE = "SiteEnded"
 PREFIX = "digits/1/updates/"

@@ -2,7 +2,7 @@
 
 from support.operator_series import Training
 
-from gradsharding.store.wire.error_mapping import unreachable_error
+from gradsharding._shared.store.wire.error_mapping import unreachable_error
 
 DAMAGED = "digits/1/updates/2.safetensors"
 

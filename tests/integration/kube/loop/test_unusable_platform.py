@@ -5,9 +5,9 @@ from support.knative_platform import Api, refusal
 from support.operator_series import Training
 from support.series_kit import POINTER
 
-from gradsharding.platforms.knative.functions import KnativeFunctions
-from gradsharding.platforms.knative.platform import KnativePlatform
-from gradsharding.platforms.knative.service import PodSettings
+from gradsharding._coordinator.platforms.knative.functions import KnativeFunctions
+from gradsharding._coordinator.platforms.knative.platform import KnativePlatform
+from gradsharding._coordinator.platforms.knative.service import PodSettings
 
 
 def test_series_waits_for_knative_before_and_after_sites_train(world):

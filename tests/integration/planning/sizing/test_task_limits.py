@@ -11,17 +11,17 @@ from support.round_kit import OUTPUT, PREFIX, make_round, run, spec
 from support.small_updates import weights
 from support.sweeps import soak
 
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import Participant
+from gradsharding._coordinator.planning.planner import PlanRequest, first_plan
+from gradsharding._coordinator.planning.sizing.task_size import oversized_remedy
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.aws_lambda.platform import pack
+from gradsharding._coordinator.rounds.state.keys import Keys
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import Participant
-from gradsharding.planning.planner import PlanRequest, first_plan
-from gradsharding.planning.sizing.task_size import oversized_remedy
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.aws_lambda.platform import pack
-from gradsharding.rounds.state.keys import Keys
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding_reducer.task import Extent
 
 ON_LAMBDA = {"platform": "Lambda", "lambda": {"functionName": "reducer"}}

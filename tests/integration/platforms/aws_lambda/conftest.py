@@ -8,7 +8,7 @@ from support.environment import callers_proxy
 from support.lambda_platform import fake
 from support.service_models import service_models_loaded_once
 
-from gradsharding.platforms.aws_lambda.package import Target, build
+from gradsharding._coordinator.platforms.aws_lambda.package import Target, build
 
 __all__ = ["fake", "service_models_loaded_once"]
 

@@ -13,12 +13,12 @@ from support.memory_store import MemoryStore
 from support.round_kit import PREFIX
 from support.series_kit import POINTER, series
 
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.aws_lambda.package import Target, build
+from gradsharding._tools.custom_methods.deploying import read_method_files
+from gradsharding._tools.custom_methods.method_file import declare
 from gradsharding.cli import main
 from gradsharding.cli.wiring import Wiring
-from gradsharding.custom_methods.deploying import read_method_files
-from gradsharding.custom_methods.method_file import declare
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.aws_lambda.package import Target, build
 
 pytestmark = [
     pytest.mark.cluster,

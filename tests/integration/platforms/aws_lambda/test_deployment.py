@@ -11,17 +11,17 @@ from botocore.exceptions import ClientError
 from moto import mock_aws
 from support.custom_rounds import EXAMPLES
 
-from gradsharding.cli import main
-from gradsharding.cli.wiring import Wiring
-from gradsharding.errors import DeployFailed
-from gradsharding.platforms.aws_lambda.deployment import (
+from gradsharding._coordinator.platforms.aws_lambda.deployment import (
     Change,
     DeployTiming,
     FunctionConfig,
     LambdaFunctions,
 )
-from gradsharding.platforms.aws_lambda.package import HANDLER, Package, Target
-from gradsharding.platforms.aws_lambda.readiness import recorded_methods
+from gradsharding._coordinator.platforms.aws_lambda.package import HANDLER, Package, Target
+from gradsharding._coordinator.platforms.aws_lambda.readiness import recorded_methods
+from gradsharding.cli import main
+from gradsharding.cli.wiring import Wiring
+from gradsharding.errors import DeployFailed
 
 # Only one worker then loads moto's backends.
 pytestmark = pytest.mark.xdist_group("deployment")

@@ -27,13 +27,18 @@ from support.round_kit import (
 )
 from support.strict_s3 import AWS, StrictS3
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.aws_lambda.platform import PLAIN_BYTES, LambdaPlatform
+from gradsharding._coordinator.platforms.base import (
+    FunctionFailed,
+    FunctionSpec,
+    OutOfMemory,
+    TimedOut,
+)
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
 from gradsharding.cli import main
 from gradsharding.cli.wiring import Wiring
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.aws_lambda.platform import PLAIN_BYTES, LambdaPlatform
-from gradsharding.platforms.base import FunctionFailed, FunctionSpec, OutOfMemory, TimedOut
-from gradsharding.platforms.local.platform import LocalPlatform
 from gradsharding_reducer.task import Outcome
 
 TUNING = Tuning(min_part=65536)

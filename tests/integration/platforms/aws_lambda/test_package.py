@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 from support.environment import callers_proxy
 
-from gradsharding.errors import DeployFailed
-from gradsharding.platforms.aws_lambda import package
-from gradsharding.platforms.aws_lambda.package import (
+from gradsharding._coordinator.platforms.aws_lambda import package
+from gradsharding._coordinator.platforms.aws_lambda.package import (
     LIMIT,
     PYTHONS,
     Target,
@@ -21,6 +20,7 @@ from gradsharding.platforms.aws_lambda.package import (
     reducer_files,
     write_zip,
 )
+from gradsharding.errors import DeployFailed
 
 BUILT_ONCE = pytest.mark.xdist_group("lambda-package")
 LIBRARIES = ("cffi", "cryptography", "numpy", "pycparser")

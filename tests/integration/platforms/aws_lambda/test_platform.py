@@ -17,11 +17,8 @@ from botocore.httpsession import URLLib3Session
 from support.lambda_platform import CONFIGURATION, FUNCTION, RESULT, TASK
 from support.round_kit import manifest, spec
 
-from gradsharding.cli import main
-from gradsharding.cli.ui.outages import showing_outages
-from gradsharding.errors import RoundFailed
-from gradsharding.platforms.aws_lambda.build import CallableFunctions, build_lambda
-from gradsharding.platforms.aws_lambda.platform import (
+from gradsharding._coordinator.platforms.aws_lambda.build import CallableFunctions, build_lambda
+from gradsharding._coordinator.platforms.aws_lambda.platform import (
     PLAIN_BYTES,
     SENT_BYTES,
     LambdaPlatform,
@@ -29,7 +26,7 @@ from gradsharding.platforms.aws_lambda.platform import (
     pack,
     unqualified,
 )
-from gradsharding.platforms.base import (
+from gradsharding._coordinator.platforms.base import (
     FunctionFailed,
     OutOfMemory,
     PlatformHost,
@@ -37,6 +34,9 @@ from gradsharding.platforms.base import (
     TimedOut,
     Unreachable,
 )
+from gradsharding.cli import main
+from gradsharding.cli.ui.outages import showing_outages
+from gradsharding.errors import RoundFailed
 from gradsharding_reducer.task import (
     Outcome,
     ReduceTask,

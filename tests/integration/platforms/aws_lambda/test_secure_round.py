@@ -12,9 +12,9 @@ from support.secure_kit import make_roster
 from support.secure_rounds import BASE, Coordinator, Sites, resource
 from support.strict_s3 import AWS, StrictS3
 
+from gradsharding._shared.secure.phases import Phase
 from gradsharding.cli import main
 from gradsharding.cli.wiring import Wiring
-from gradsharding.secure.phases import Phase
 
 pytestmark = [
     pytest.mark.cluster,

@@ -17,9 +17,9 @@ import boto3
 import pytest
 import urllib3
 
+from gradsharding._coordinator.platforms.aws_lambda.package import Package
 from gradsharding.cli import main
 from gradsharding.cli.wiring import Wiring
-from gradsharding.platforms.aws_lambda.package import Package
 
 # Only one worker then starts the server.
 pytestmark = pytest.mark.xdist_group("stack")

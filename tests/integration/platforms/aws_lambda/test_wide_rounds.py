@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from support.lambda_platform import FUNCTION, RESULT, TASK
 
-from gradsharding.platforms.aws_lambda.platform import LambdaPlatform
-from gradsharding.platforms.base import Unreachable
+from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
+from gradsharding._coordinator.platforms.base import Unreachable
 from gradsharding_reducer.task import Outcome
 
 CERTIFICATE = str(Path(__file__).parents[3] / "support/reducer/tls.pem")

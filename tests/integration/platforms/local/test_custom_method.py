@@ -6,11 +6,11 @@ from support.custom_rounds import custom_spec, fill, flat, model, write_method
 from support.round_fixtures import bucket, store
 from support.round_kit import make_round, output_tensors, run
 
-from gradsharding.custom_methods.method_file import declare
-from gradsharding.platforms.local.capped import RLIMIT_KIND
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.platforms.local.pool import REDUCER
-from gradsharding.reason import Reason
+from gradsharding._coordinator.platforms.local.capped import RLIMIT_KIND
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.platforms.local.pool import REDUCER
+from gradsharding._tools.custom_methods.method_file import declare
+from gradsharding.errors.reason import Reason
 
 __all__ = ["bucket", "store"]
 

@@ -15,12 +15,12 @@ from support.parts_in_files import in_files, with_files
 from support.reducer.object_server import ObjectServer
 from support.reducer.shards import make_shard
 
+from gradsharding._coordinator.platforms.base import DiskFailed, FunctionSpec, OutOfMemory
+from gradsharding._coordinator.platforms.local import disk
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.platforms.local.pool import ReducerPool
 from gradsharding.errors import RoundFailed
-from gradsharding.platforms.base import DiskFailed, FunctionSpec, OutOfMemory
-from gradsharding.platforms.local import disk
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.platforms.local.pool import ReducerPool
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.task import Outcome
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and a tmpfs")

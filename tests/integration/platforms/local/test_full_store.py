@@ -8,9 +8,9 @@ from support.reducer.object_server import ObjectServer, error
 from support.reducer.processes import post, serving
 from support.reducer.shards import make_shard
 
-from gradsharding.platforms.base import FunctionFailed, FunctionSpec, StoreFailed
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.platforms.reducer_errors import failure_type
+from gradsharding._coordinator.platforms.base import FunctionFailed, FunctionSpec, StoreFailed
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.platforms.reducer_errors import failure_type
 
 
 @pytest.fixture

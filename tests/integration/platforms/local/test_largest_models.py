@@ -12,14 +12,14 @@ from support.generating_store import Workload, generating_bucket
 from support.real_models import kimi_k2, llama_70b, llama_405b
 from support.sweeps import soak
 
+from gradsharding._coordinator.execution.functions import function_spec, with_disk
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.planning.sizing import memory
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.state.step import Calls
 from gradsharding.api.spec import parse_round
-from gradsharding.execution.functions import function_spec, with_disk
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.planning.sizing import memory
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.rounds.state.step import Calls
 from gradsharding_reducer.task import Outcome
 
 MEMORY_MIB = 128

@@ -21,15 +21,20 @@ from support.reducer.processes import extra_interpreter_bytes
 from support.soak_cases import soak_except
 from support.sweeps import soak
 
+from gradsharding._coordinator.planning.sizing.memory import MIB, Footprint, Sizing, lower
+from gradsharding._coordinator.planning.sizing.request import SizingRequest
+from gradsharding._coordinator.planning.sizing.sizes import choose
+from gradsharding._coordinator.platforms.base import (
+    FunctionFailed,
+    FunctionSpec,
+    OutOfMemory,
+    TimedOut,
+)
+from gradsharding._coordinator.platforms.local import cgroups
+from gradsharding._coordinator.platforms.local.launcher import PASSED_ON, Launcher
+from gradsharding._coordinator.platforms.local.platform import MEASURE, LocalPlatform
+from gradsharding._coordinator.platforms.local.pool import REDUCER
 from gradsharding.errors import RoundFailed
-from gradsharding.planning.sizing.memory import MIB, Footprint, Sizing, lower
-from gradsharding.planning.sizing.request import SizingRequest
-from gradsharding.planning.sizing.sizes import choose
-from gradsharding.platforms.base import FunctionFailed, FunctionSpec, OutOfMemory, TimedOut
-from gradsharding.platforms.local import cgroups
-from gradsharding.platforms.local.launcher import PASSED_ON, Launcher
-from gradsharding.platforms.local.platform import MEASURE, LocalPlatform
-from gradsharding.platforms.local.pool import REDUCER
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.task import (
     Extent,

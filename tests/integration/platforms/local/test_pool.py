@@ -17,11 +17,16 @@ from support.reducer.shards import make_shard
 from support.soak_cases import soak_except
 from support.sweeps import soak
 
+from gradsharding._coordinator.platforms.base import (
+    FunctionFailed,
+    FunctionSpec,
+    OutOfMemory,
+    TimedOut,
+)
+from gradsharding._coordinator.platforms.local.launcher import Launcher
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.platforms.local.pool import ReducerPool
 from gradsharding.errors import RoundFailed
-from gradsharding.platforms.base import FunctionFailed, FunctionSpec, OutOfMemory, TimedOut
-from gradsharding.platforms.local.launcher import Launcher
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.platforms.local.pool import ReducerPool
 from gradsharding_reducer.task import Outcome, Tuning
 
 MIB = 1 << 20
@@ -262,7 +267,7 @@ def test_waiting_for_a_reducer_does_not_count_toward_timeout(pool, function, tas
 
 
 def test_pool_imports_without_posix_modules():
-    source = "import sys; sys.modules['resource'] = None; import gradsharding.platforms.local.pool"
+    source = "import sys; sys.modules['resource'] = None; import gradsharding._coordinator.platforms.local.pool"
     assert subprocess.run([sys.executable, "-c", source], check=False).returncode == 0
 
 
@@ -319,8 +324,8 @@ def test_prepare_reports_reducer_that_cannot_start(pool, function, task, monkeyp
 
 OWNER = """
 import asyncio, os, time
-from gradsharding.platforms.base import FunctionSpec
-from gradsharding.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.platforms.base import FunctionSpec
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
 
 platform = LocalPlatform(caps=["rlimit-data"])  # no cgroup is left for others to sweep
 asyncio.run(platform.prepare(FunctionSpec(96, 50, 1, 1, ())))

@@ -15,12 +15,12 @@ from support.round_kit import PREFIX, document, make_round, run, spec
 from support.sweeps import soak
 from support.tensor_bytes import safetensors_bytes
 
-from gradsharding.planning.outputs.parts import cut
-from gradsharding.planning.sizing import memory
-from gradsharding.planning.sizing.memory import MIB
-from gradsharding.planning.sizing.task_size import Tasks
-from gradsharding.platforms.base import FunctionSpec
-from gradsharding.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.planning.outputs.parts import cut
+from gradsharding._coordinator.planning.sizing import memory
+from gradsharding._coordinator.planning.sizing.memory import MIB
+from gradsharding._coordinator.planning.sizing.task_size import Tasks
+from gradsharding._coordinator.platforms.base import FunctionSpec
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.quantization import quantize
 from gradsharding_reducer.task import (

@@ -19,8 +19,8 @@ from support.round_kit import (
     upload,
 )
 
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.platforms.local.pool import ReducerPool
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._coordinator.platforms.local.pool import ReducerPool
 
 SHARDS = 3
 

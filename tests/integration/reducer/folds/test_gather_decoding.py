@@ -6,7 +6,7 @@ from support.reducer.object_server import ObjectServer
 from support.reducer.patch_cases import ROUNDS, check
 from support.reducer.stepped import Case, Tensor
 
-from gradsharding.verification.reference import widen
+from gradsharding._tools.verification.reference import widen
 from gradsharding_reducer.task import DTYPES, FLOATS, BadKind, BadValue
 
 pytestmark = [

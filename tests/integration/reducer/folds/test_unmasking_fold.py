@@ -12,7 +12,7 @@ from support.reducer.object_server import ObjectServer
 from support.reducer.processes import environment, extra_interpreter_bytes, run_main
 from support.reducer.stepped import COPIED, Case, Tensor, decoded, encoded, invoke, outputs
 
-from gradsharding.planning.sizing.memory import Footprint, Sizing
+from gradsharding._coordinator.planning.sizing.memory import Footprint, Sizing
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.work import work_of

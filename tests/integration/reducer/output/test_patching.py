@@ -18,7 +18,7 @@ from support.reducer.stepped import (
 )
 from support.sweeps import crossed, soak
 
-from gradsharding.verification.reference import widen
+from gradsharding._tools.verification.reference import widen
 from gradsharding_reducer.task import (
     DTYPES,
     FLOATS,

@@ -8,13 +8,13 @@ from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import OUTPUT, PREFIX, make_round, run, spec, tensors, upload
 
+from gradsharding._coordinator.execution.dispatcher import Calls
+from gradsharding._coordinator.platforms.base import FunctionFailed
+from gradsharding._coordinator.rounds.report import report
+from gradsharding._coordinator.rounds.rules.manifest import no_participation
+from gradsharding._coordinator.rounds.state.step import Counts, Finished, Intent, RoundPhase
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.dispatcher import Calls
 from gradsharding.kube.rounds.status import RoundObservation, project
-from gradsharding.platforms.base import FunctionFailed
-from gradsharding.rounds.report import report
-from gradsharding.rounds.rules.manifest import no_participation
-from gradsharding.rounds.state.step import Counts, Finished, Intent, RoundPhase
 
 ROWS = ("participants", "surplus", "excluded", "rejected")
 

@@ -7,7 +7,7 @@ import pytest
 from support import round_kit as kit
 from support.encoded_updates import BF16, encoded_update
 
-from gradsharding.verification.verify import verify
+from gradsharding._tools.verification.verify import verify
 
 METHODS = pytest.mark.parametrize(
     "aggregation",

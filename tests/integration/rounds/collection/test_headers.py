@@ -8,13 +8,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from support.update_files import with_header
 
+from gradsharding._coordinator.planning.inputs.layout import DROPPED, Selection
+from gradsharding._coordinator.rounds.collection import header_worker
+from gradsharding._coordinator.rounds.collection.header_worker import parse_in_subprocess
+from gradsharding._coordinator.rounds.collection.headers import Headers
 from gradsharding.errors import UpdateError
+from gradsharding.errors.reason.rejection_code import NO_ROOM
 from gradsharding.formats import npy, safetensors
-from gradsharding.planning.inputs.layout import DROPPED, Selection
-from gradsharding.reason.rejection_code import NO_ROOM
-from gradsharding.rounds.collection import header_worker
-from gradsharding.rounds.collection.header_worker import parse_in_subprocess
-from gradsharding.rounds.collection.headers import Headers
 
 TENSOR = '"w":{"dtype":"F32","shape":[2],"data_offsets":[0,8]}'
 OTHER = '"w":{"dtype":"F16","shape":[4],"data_offsets":[0,8]}'

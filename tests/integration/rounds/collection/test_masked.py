@@ -12,31 +12,31 @@ from support.memory_store import MemoryStore
 from support.round_kit import OUTPUT, PREFIX, SMALL, every_cut, output_tensors, spec
 from support.sweeps import soak
 
-from gradsharding.errors import RoundFailed
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.formats.metadata.masked import MASKED, MaskedKind, masked_tensors
-from gradsharding.formats.metadata.metrics import METRICS
-from gradsharding.planning.estimates.traffic import planned_bytes
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import ExcludedUpdate, UpdateObject
-from gradsharding.planning.inputs.secure import SecurePlan, masked_layout, masked_of
-from gradsharding.planning.outputs.base_model import BaseModelPlan, PinnedInput
-from gradsharding.planning.plan import Plan
-from gradsharding.planning.planner import (
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.planning.estimates.traffic import planned_bytes
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import ExcludedUpdate, UpdateObject
+from gradsharding._coordinator.planning.inputs.secure import SecurePlan, masked_layout, masked_of
+from gradsharding._coordinator.planning.outputs.base_model import BaseModelPlan, PinnedInput
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.planning.planner import (
     PlanRequest,
     assumed_plan,
     check_patch,
     first_plan,
     next_plan,
 )
-from gradsharding.planning.sizing import memory
-from gradsharding.platforms.outdated import ReleaseCheck
-from gradsharding.reason import Reason
-from gradsharding.rounds.collection.base_model import read_base_inputs
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.masked import NOT_MASKED, NOT_ON_ROSTER
-from gradsharding.rounds.collection.propose import propose
-from gradsharding.rounds.state.keys import Keys
+from gradsharding._coordinator.planning.sizing import memory
+from gradsharding._coordinator.platforms.outdated import ReleaseCheck
+from gradsharding._coordinator.rounds.collection.base_model import read_base_inputs
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.masked import NOT_MASKED, NOT_ON_ROSTER
+from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._coordinator.rounds.state.keys import Keys
+from gradsharding.errors import RoundFailed
+from gradsharding.errors.reason import Reason
+from gradsharding.formats.metadata.masked import MASKED, MaskedKind, masked_tensors
+from gradsharding.formats.metadata.metrics import METRICS
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.masks import Stream
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins

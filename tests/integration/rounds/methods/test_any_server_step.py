@@ -10,7 +10,7 @@ from support.round_kit import OUTPUT, PREFIX, make_round, run
 from support.server_step_rounds import BASE, METHODS, asked, assert_nothing, model, put
 from support.sweeps import soak
 
-from gradsharding.verification.verify import verify
+from gradsharding._tools.verification.verify import verify
 
 DTYPES = ("F64", "F32", "F16", "BF16", "I64", "U16", "U8", "I8", "BOOL")
 REFUSED = {"BaseUnusable", "MethodNeedsMemory", "MethodRefusesDtype"}

@@ -25,12 +25,12 @@ from support.round_kit import (
 from support.soak_cases import soak_except
 from support.sweeps import crossed
 
+from gradsharding._coordinator.platforms.base import FunctionFailed, TimedOut
+from gradsharding._coordinator.rounds.state.outcome import Decision, Verdict
+from gradsharding._tools.verification import reference
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import RoundFailed
-from gradsharding.platforms.base import FunctionFailed, TimedOut
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.outcome import Decision, Verdict
-from gradsharding.verification import reference
-from gradsharding.verification.verify import verify
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.task import BadKind, BadValue, Outcome, PartResult, ReduceResult
 
 DELTAS = {"updates_content": "Deltas"}

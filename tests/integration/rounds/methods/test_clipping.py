@@ -28,10 +28,10 @@ from support.round_kit import (
 )
 from support.sweeps import crossed, soak
 
+from gradsharding._coordinator.platforms.base import FunctionFailed
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import ResourceError, RoundFailed
-from gradsharding.platforms.base import FunctionFailed
-from gradsharding.reason import Reason
-from gradsharding.verification.verify import verify
+from gradsharding.errors.reason import Reason
 
 
 def go(bucket, platform, wanted, tuning=SMALL, **options):

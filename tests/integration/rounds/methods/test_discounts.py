@@ -12,11 +12,11 @@ from support.role_kit import BASE, CUTS, SECRET, STATISTICS, bits, load, model
 from support.round_kit import document, make_round, run, spec
 from support.sweeps import soak
 
+from gradsharding._coordinator.planning.inputs.noise import identity
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import RoundFailed
-from gradsharding.planning.inputs.noise import identity
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.reason import Reason
-from gradsharding.verification.verify import verify
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer import kernels
 
 TRAINED = ("a.weight", "b.weight", "f.weight", "g.weight")

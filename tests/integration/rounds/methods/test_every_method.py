@@ -14,11 +14,11 @@ from support.round_kit import document, every_cut, make_round, run, spec, tensor
 from support.soak_cases import soak_except
 from support.sweeps import soak
 
-from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.base import TimedOut
-from gradsharding.platforms.local.platform import LocalPlatform
-from gradsharding.verification.verify import verify
+from gradsharding._coordinator.planning.sizing.memory import Sizing
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.base import TimedOut
+from gradsharding._coordinator.platforms.local.platform import LocalPlatform
+from gradsharding._tools.verification.verify import verify
 from gradsharding_reducer.methods import METHODS, built_in
 
 SECRET = b"sixteen and more characters"

@@ -17,11 +17,11 @@ from support.round_kit import (
     upload,
 )
 
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.platforms.base import TimedOut
+from gradsharding._tools.verification import reference
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import ResourceError
-from gradsharding.planning.plan import Plan
-from gradsharding.platforms.base import TimedOut
-from gradsharding.verification import reference
-from gradsharding.verification.verify import verify
 from gradsharding_reducer import methods
 from gradsharding_reducer.document import ContractError
 from gradsharding_reducer.elements import of

@@ -15,9 +15,9 @@ from support.encoded_updates import (
 )
 from support.small_updates import put
 
+from gradsharding._tools.verification.verify import verify
+from gradsharding.errors.reason import Reason
 from gradsharding.formats.metadata import patch
-from gradsharding.reason import Reason
-from gradsharding.verification.verify import verify
 
 BASE = {"key": "base.safetensors"}
 ON_BASE = {"aggregation_base": BASE, "updates_content": "Deltas"}

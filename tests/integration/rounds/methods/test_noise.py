@@ -20,12 +20,12 @@ from support.round_kit import (
 )
 from support.sweeps import crossed
 
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.base import TimedOut
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.spec import parse_round
 from gradsharding.errors import ResourceError, RoundFailed
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.base import TimedOut
-from gradsharding.reason import Reason
-from gradsharding.verification.verify import verify
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.task import ReduceTask
 
 SECRET = b"sixteen and more characters"

@@ -28,9 +28,9 @@ from support.round_kit import (
 )
 from support.sweeps import soak
 
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.base import OutOfMemory
-from gradsharding.rounds.results import failed_digests
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.base import OutOfMemory
+from gradsharding._coordinator.rounds.results import failed_digests
 
 RESIDUAL = STATE + "residual.safetensors"
 CLIPPED = {"clipping": {"maxNorm": 1.0}}

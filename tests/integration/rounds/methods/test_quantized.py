@@ -21,7 +21,7 @@ from support.soak_cases import soak_except
 from support.split_rounds import loaded
 from support.sweeps import soak
 
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 def models(count=CLIENTS, *changes):

@@ -31,10 +31,10 @@ from support.server_step_rounds import (
 )
 from support.sweeps import crossed, sampled, soak
 
-from gradsharding.planning.outputs.parts import StateCut, cut
-from gradsharding.platforms.base import OutOfMemory, TimedOut
-from gradsharding.rounds.state.step import Calls, Intent, RoundPhase
-from gradsharding.verification.verify import verify
+from gradsharding._coordinator.planning.outputs.parts import StateCut, cut
+from gradsharding._coordinator.platforms.base import OutOfMemory, TimedOut
+from gradsharding._coordinator.rounds.state.step import Calls, Intent, RoundPhase
+from gradsharding._tools.verification.verify import verify
 from gradsharding_reducer.task import DTYPES, Run, StateIndex
 
 VECTORS = {"FedAvgM": ("momentum",)}

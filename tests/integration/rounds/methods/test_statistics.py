@@ -26,8 +26,8 @@ from support.role_kit import (
 from support.round_kit import PREFIX, keys_under, make_round, run, tensors, upload
 from support.sweeps import soak
 
-from gradsharding.planning.plan import Plan
-from gradsharding.rounds.state.step import Calls
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.rounds.state.step import Calls
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.task import canonical_json
 

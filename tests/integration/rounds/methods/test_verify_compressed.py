@@ -12,9 +12,9 @@ from support.round_kit import OUTPUT, PREFIX
 from support.soak_cases import soak_except
 from support.sweeps import crossed, soak
 
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import RoundFailed
-from gradsharding.reason import Reason
-from gradsharding.verification.verify import verify
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.quantization import quantize
 
 MANIFEST, PATCH = OUTPUT + ".manifest.json", OUTPUT + ".patch"

@@ -16,10 +16,10 @@ from support.role_models import (
 )
 from support.round_kit import OUTPUT, PREFIX, checkpoint
 
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import RoundFailed
+from gradsharding.errors.reason import Reason
 from gradsharding.formats.metadata.content import CONTENT
-from gradsharding.reason import Reason
-from gradsharding.verification.verify import verify
 
 MANIFEST = OUTPUT + ".manifest.json"
 ROUNDS = {

@@ -10,14 +10,14 @@ from support.role_models import aggregate
 from support.round_kit import OUTPUT, PREFIX, output_tensors
 from support.secure_kit import MemoryRound, make_roster
 
+from gradsharding._shared.secure.phases import Phase, message_key, notice_key, published_key
+from gradsharding._site.model_files.compressing import DeltaRules
+from gradsharding._site.model_files.masking import Scale, pair_tensors, write_masked
+from gradsharding._tools.verification.unmasking import keystream
+from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import RoundFailed
+from gradsharding.errors.reason import Reason
 from gradsharding.formats.metadata.masked import MASKED
-from gradsharding.model_files.compressing import DeltaRules
-from gradsharding.model_files.masking import Scale, pair_tensors, write_masked
-from gradsharding.reason import Reason
-from gradsharding.secure.phases import Phase, message_key, notice_key, published_key
-from gradsharding.verification.unmasking import keystream
-from gradsharding.verification.verify import verify
 from gradsharding_reducer.masks import Stream
 
 BASE, MANIFEST, STATE = "base.safetensors", OUTPUT + ".manifest.json", "state/"

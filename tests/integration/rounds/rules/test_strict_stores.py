@@ -25,16 +25,16 @@ from support.round_kit import (
 )
 from support.sweeps import crossed
 
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.planning.equal_parts import are_equal, part_sizes
-from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.base import FunctionFailed
-from gradsharding.rounds.rules.complete import MAX_PART_REJECTIONS, MAX_UNCLEAR
-from gradsharding.rounds.rules.revise import UPLOADS_LOST
-from gradsharding.rounds.state.step import Calls
-from gradsharding.store import Completion
-from gradsharding.verification.verify import verify
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.planning.equal_parts import are_equal, part_sizes
+from gradsharding._coordinator.planning.sizing.memory import Sizing
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.base import FunctionFailed
+from gradsharding._coordinator.rounds.rules.complete import MAX_PART_REJECTIONS, MAX_UNCLEAR
+from gradsharding._coordinator.rounds.rules.revise import UPLOADS_LOST
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding._shared.store import Completion
+from gradsharding._tools.verification.verify import verify
 
 MOMENTUM, VARIANCE = "state/1/momentum.safetensors", "state/1/variance.safetensors"
 FLOATS = {"w": ("F32", (9001,))}

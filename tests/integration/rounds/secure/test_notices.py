@@ -7,11 +7,11 @@ from support.round_kit import PREFIX, Clock
 from support.secure_kit import identity_of, make_roster
 from support.secure_rounds import DEADLINE, WINDOW, Coordinator, Mortal, Sites, secure_spec
 
-from gradsharding.documents.manifest import Manifest
-from gradsharding.reason import Reason
-from gradsharding.rounds.secure import progress
-from gradsharding.secure.phases import MESSAGE_LIMIT, Phase, message_key, notice_key
-from gradsharding.secure.transcript import Transcript
+from gradsharding._coordinator.rounds.secure import progress
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._shared.secure.phases import MESSAGE_LIMIT, Phase, message_key, notice_key
+from gradsharding._shared.secure.transcript import Transcript
+from gradsharding.errors.reason import Reason
 
 ROSTER = make_roster("abcd", weights={"a": 3, "c": 2})
 SPEC = secure_spec(ROSTER)

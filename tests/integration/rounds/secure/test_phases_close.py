@@ -17,20 +17,20 @@ from support.secure_rounds import (
     secure_spec,
 )
 
+from gradsharding._coordinator.rounds.collection.header_worker import IN_PLACE_BYTES
+from gradsharding._coordinator.rounds.collection.masked import NOT_MASKED
+from gradsharding._coordinator.rounds.secure import progress
+from gradsharding._coordinator.rounds.secure.exchange import NOT_A_SURVIVOR, OTHER_CONTEXT
+from gradsharding._coordinator.rounds.state.step import Calls, Intent
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._shared.documents.shapes import DocumentError
+from gradsharding._shared.secure.phases import MESSAGE_LIMIT, Phase, message_key, published_key
+from gradsharding._shared.secure.shamir import SHARE_BYTES
+from gradsharding._shared.secure.transcript import Transcript
 from gradsharding.api.members import Member
-from gradsharding.documents.manifest import Manifest
-from gradsharding.documents.shapes import DocumentError
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.reason import Reason
-from gradsharding.reason.rejection_code import OVERWRITTEN
-from gradsharding.rounds.collection.header_worker import IN_PLACE_BYTES
-from gradsharding.rounds.collection.masked import NOT_MASKED
-from gradsharding.rounds.secure import progress
-from gradsharding.rounds.secure.exchange import NOT_A_SURVIVOR, OTHER_CONTEXT
-from gradsharding.rounds.state.step import Calls, Intent
-from gradsharding.secure.phases import MESSAGE_LIMIT, Phase, message_key, published_key
-from gradsharding.secure.shamir import SHARE_BYTES
-from gradsharding.secure.transcript import Transcript
+from gradsharding.errors.reason import Reason
+from gradsharding.errors.reason.rejection_code import OVERWRITTEN
 
 ROSTER = make_roster("abcd", weights={"a": 3, "c": 2})
 SPEC = secure_spec(ROSTER)

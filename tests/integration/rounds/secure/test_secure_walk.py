@@ -11,10 +11,10 @@ from support.secure_kit import make_roster
 from support.secure_rounds import PHASES, Coordinator, Killed, Mortal, Sites, secure_spec
 from support.sweeps import sampled, soak
 
-from gradsharding.documents.manifest import Manifest
-from gradsharding.reason import Reason
-from gradsharding.secure.phases import Phase, published_key
-from gradsharding.secure.transcript import Transcript
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._shared.secure.phases import Phase, published_key
+from gradsharding._shared.secure.transcript import Transcript
+from gradsharding.errors.reason import Reason
 
 
 def check_end(sites, finished):

@@ -12,11 +12,11 @@ from botocore.exceptions import ClientError
 from botocore.retries.standard import ExponentialBackoff
 from support.aws_identity import ROLE, IdentityServer, clear_aws_environment
 
+from gradsharding._coordinator.platforms.aws_lambda.errors import CredentialsFailed
+from gradsharding._coordinator.platforms.aws_lambda.session import open_session
+from gradsharding._shared.store.credentials import ambient, aws_chain
+from gradsharding._shared.store.credentials.aws_config import Profile
 from gradsharding.errors import StoreUnreachable
-from gradsharding.platforms.aws_lambda.errors import CredentialsFailed
-from gradsharding.platforms.aws_lambda.session import open_session
-from gradsharding.store.credentials import ambient, aws_chain
-from gradsharding.store.credentials.aws_config import Profile
 
 PROFILES = (
     f"[profile lab]\nlogin_session = {ROLE}\n"

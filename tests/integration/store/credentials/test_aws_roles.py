@@ -14,9 +14,9 @@ from botocore import credentials as botocore_credentials
 from botocore import tokens, utils
 from support.aws_identity import ROLE, IdentityServer, clear_aws_environment
 
+from gradsharding._shared.store.credentials import Credentials, ambient, credentials_for
 from gradsharding.client import Store
 from gradsharding.errors import StoreRefused
-from gradsharding.store.credentials import Credentials, ambient, credentials_for
 
 BASE = "[profile base]\naws_access_key_id = BASE\naws_secret_access_key = never-shown\n"
 ASSUMED = f"{BASE}[profile lab]\nrole_arn = {ROLE}\nsource_profile = base\n"

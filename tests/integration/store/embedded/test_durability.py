@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from gradsharding.store.embedded.durability import make_durable
+from gradsharding._shared.store.embedded.durability import make_durable
 
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux" or not shutil.which("chattr"), reason="needs Linux's file attributes"

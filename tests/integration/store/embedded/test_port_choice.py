@@ -6,8 +6,8 @@ import random
 import pytest
 from support.ports import reserve_ports
 
+from gradsharding._shared.store.embedded.seaweedfs import choose_ports
 from gradsharding.errors import StoreRefused
-from gradsharding.store.embedded.seaweedfs import choose_ports
 
 
 def become_another_user(monkeypatch):

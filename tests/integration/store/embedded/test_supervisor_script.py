@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from gradsharding.store.embedded import supervisor
+from gradsharding._shared.store.embedded import supervisor
 
 WITHOUT_PIDFD = f"""
 import os, runpy, sys

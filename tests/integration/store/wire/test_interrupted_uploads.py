@@ -12,11 +12,11 @@ import pytest
 from support.forward_proxy import CERTIFICATE, server_context
 from support.reducer.object_server import ObjectServer, etag_of, reply, reset
 
+from gradsharding._shared.store.wire.requests import Request
+from gradsharding._site.transport.connection import operations
+from gradsharding._site.transport.connection.store import open_sender
 from gradsharding.client import RetryPolicy, Store
-from gradsharding.client.connection import operations
-from gradsharding.client.connection.store import open_sender
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.store.wire.requests import Request
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import ReducerFailure
 from gradsharding_reducer.network import s3_client

@@ -16,12 +16,12 @@ from support.reducer.shards import make_shard
 from support.scripted_server import Reply, refusal, serving
 from support.servers import hang_up
 
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.wire.requests import LAGGED_REQUESTS
+from gradsharding._shared.store.wire.retry import RetryPolicy
+from gradsharding._site.transport.connection import operations
 from gradsharding.client import Store
-from gradsharding.client.connection import operations
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.wire.requests import LAGGED_REQUESTS
-from gradsharding.store.wire.retry import RetryPolicy
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.network import s3_client, watchdog
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins

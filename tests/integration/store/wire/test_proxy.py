@@ -6,10 +6,10 @@ from support.forward_proxy import CERTIFICATE, HOST, forward_proxy
 from support.ports import reserve_ports
 from support.scripted_server import Reply, refusal, serving
 
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.client import RetryPolicy, Store, download, load, upload
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 FAST = RetryPolicy(tries=2, pause=0.001)
 PASSWORD = "s3cret-word"

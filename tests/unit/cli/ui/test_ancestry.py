@@ -6,8 +6,9 @@ from itertools import pairwise
 import pytest
 from support.html_page import Page
 
-from gradsharding.cli.ui import ancestry, charts
-from gradsharding.cli.ui.series_page import series_page
+from gradsharding._tools.reports.shares import MemberTotals
+from gradsharding.cli.reports import ancestry, charts
+from gradsharding.cli.reports.series_page import series_page
 from gradsharding.sdk import (
     Ancestry,
     AncestryRound,
@@ -17,7 +18,6 @@ from gradsharding.sdk import (
     SeriesReport,
     SiteMetric,
 )
-from gradsharding.sdk.inspection.shares import MemberTotals
 
 
 def report(rounds, names, **fields):

@@ -5,10 +5,10 @@ import json
 import pytest
 from support.round_kit import spec, tensors, upload
 
+from gradsharding._coordinator.planning.estimates.cost import ROUND_WAVES, SERIES_WAVES
+from gradsharding._coordinator.platforms.aws_lambda.prices import RATES
+from gradsharding._tools.plans.preview import preview
 from gradsharding.cli.ui.summary import summary
-from gradsharding.planning.estimates.cost import ROUND_WAVES, SERIES_WAVES
-from gradsharding.platforms.aws_lambda.prices import RATES
-from gradsharding.sdk.inspection.preview import preview
 
 LAMBDA = {
     "platform": "Lambda",

@@ -2,15 +2,15 @@
 
 import re
 
-from gradsharding.cli.ui.evaluations import model_table
-from gradsharding.cli.ui.live import view
-from gradsharding.cli.ui.long_history import first_rows
-from gradsharding.cli.ui.members import member_table
-from gradsharding.cli.ui.series_page import series_page
-from gradsharding.cli.ui.series_table import overview
+from gradsharding._tools.reports.report import Participation, RoundSummary, SeriesReport
+from gradsharding._tools.watching.watcher import Snapshot
+from gradsharding.cli.live import view
+from gradsharding.cli.reports.evaluations import model_table
+from gradsharding.cli.reports.long_history import first_rows
+from gradsharding.cli.reports.members import member_table
+from gradsharding.cli.reports.series_page import series_page
+from gradsharding.cli.reports.series_table import overview
 from gradsharding.sdk import EvaluationSummary, SiteMetric
-from gradsharding.sdk.inspection.report import Participation, RoundSummary, SeriesReport
-from gradsharding.watching.watcher import Snapshot
 
 SITES = tuple(f"site-{index}" for index in range(1000))
 

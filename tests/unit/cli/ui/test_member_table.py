@@ -5,11 +5,11 @@ from dataclasses import replace
 from support.html_page import Page
 from support.outliers import find_outliers
 
-from gradsharding.cli.ui.members import member_table, member_warnings
-from gradsharding.cli.ui.series_page import series_page
-from gradsharding.cli.ui.series_table import aligned
+from gradsharding._tools.reports.evaluations import site_metric
+from gradsharding.cli.reports.members import member_table, member_warnings
+from gradsharding.cli.reports.series_page import series_page
+from gradsharding.cli.reports.series_table import aligned
 from gradsharding.sdk import Participation, RoundSummary, SeriesReport
-from gradsharding.sdk.inspection.evaluations import site_metric
 
 SITES = ("east", "north", "west")
 

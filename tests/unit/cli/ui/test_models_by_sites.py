@@ -4,11 +4,11 @@ import math
 
 from support.access_world import series
 
-from gradsharding.cli.ui import evaluations
-from gradsharding.cli.ui.models_by_sites import ModelsBySites
-from gradsharding.documents.evaluation import Evaluation, ModelEvaluations, ModelId
-from gradsharding.sdk.inspection.evaluations import summarize
-from gradsharding.sdk.inspection.report import SeriesReport
+from gradsharding._shared.documents.evaluation import Evaluation, ModelEvaluations, ModelId
+from gradsharding._tools.reports.evaluations import summarize
+from gradsharding._tools.reports.report import SeriesReport
+from gradsharding.cli.reports import evaluations
+from gradsharding.cli.reports.models_by_sites import ModelsBySites
 
 MODEL = ModelId("0/model.safetensors", "etag")
 SITES = ("north", "south")

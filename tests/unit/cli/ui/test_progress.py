@@ -3,12 +3,12 @@
 import pytest
 from support.round_kit import SMALL, spec
 
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import ExcludedUpdate, Participant
+from gradsharding._coordinator.planning.planner import PlanRequest, first_plan, next_plan
+from gradsharding._coordinator.rounds.state.step import Calls, Counts, RoundPhase, Step
 from gradsharding.cli.ui.display import Display, countdown, snapshot_of
 from gradsharding.cli.ui.summary import summary
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import ExcludedUpdate, Participant
-from gradsharding.planning.planner import PlanRequest, first_plan, next_plan
-from gradsharding.rounds.state.step import Calls, Counts, RoundPhase, Step
 from gradsharding_reducer.task import Extent
 
 

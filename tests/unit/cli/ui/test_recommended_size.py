@@ -13,9 +13,9 @@ from support.secure_kit import SERIES_ID, identity_of
 from support.series_kit import series as series_resource
 from support.sized_series import tensors_of
 
-from gradsharding.planning.sizing.tuning import DEFAULT
-from gradsharding.platforms.aws_lambda.prices import egress_usd
-from gradsharding.sdk.inspection.preview import preview
+from gradsharding._coordinator.planning.sizing.tuning import DEFAULT
+from gradsharding._coordinator.platforms.aws_lambda.prices import egress_usd
+from gradsharding._tools.plans.preview import preview
 
 MODEL = "digits/0.safetensors"
 ON_LAMBDA = {"platform": "Lambda", "lambda": {"functionName": "gradsharding-reducer"}}

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from gradsharding.cli.ui import charts
-from gradsharding.cli.ui.series_page import MAX_CLIENTS, series_page
-from gradsharding.cli.ui.series_table import aligned, round_table
+from gradsharding._tools.reports.report import Participation, RoundSummary, SeriesReport
+from gradsharding.cli.reports import charts
+from gradsharding.cli.reports.series_page import MAX_CLIENTS, series_page
+from gradsharding.cli.reports.series_table import aligned, round_table
 from gradsharding.sdk import EvaluationSummary, SiteMetric
-from gradsharding.sdk.inspection.report import Participation, RoundSummary, SeriesReport
 
 USED, SURPLUS = Participation("Used"), Participation("Surplus", "maxCount was reached")
 

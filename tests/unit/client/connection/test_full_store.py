@@ -12,13 +12,13 @@ from support.memory_store import MemoryStore
 from support.scripted_server import refusal, serving
 from support.secure_sites import STEPS, Board, eventually, trained
 
+from gradsharding._shared.secure.phases import Phase
+from gradsharding._shared.store.wire.error_mapping import WriteFailed, rejection_error
+from gradsharding._site.federation.evaluating import seconds_to_store_scores
+from gradsharding._site.in_process.participant import Participant, Stopped
+from gradsharding._site.transport.connection.waiting import retry_until_reachable
 from gradsharding.client import RetryPolicy, Store
-from gradsharding.client.connection.waiting import retry_until_reachable
-from gradsharding.client.in_process.participant import Participant, Stopped
-from gradsharding.client.series.evaluating import seconds_to_store_scores
 from gradsharding.errors import StoreNotWritable, StoreRefused, StoreUnreachable
-from gradsharding.secure.phases import Phase
-from gradsharding.store.wire.error_mapping import WriteFailed, rejection_error
 
 
 @pytest.mark.parametrize(

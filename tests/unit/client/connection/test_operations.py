@@ -2,9 +2,9 @@
 
 import pytest
 
-from gradsharding.client.connection import operations
+from gradsharding._shared.store.wire.response import Response
+from gradsharding._site.transport.connection import operations
 from gradsharding.errors import StoreRefused
-from gradsharding.store.wire.response import Response
 
 
 class ScriptedStore:

@@ -5,7 +5,7 @@ from math import inf
 
 import pytest
 
-from gradsharding.client.connection.waiting import (
+from gradsharding._site.transport.connection.waiting import (
     POLL_SECONDS,
     DefaultInterval,
     PollSchedule,

@@ -9,14 +9,14 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from support.scripted_server import Reply, refusal, serving
 
+from gradsharding._shared.store.credentials import resolve_region, static
+from gradsharding._shared.store.endpoint import STYLES, aws_endpoint, bucket_origin
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._site.transport.connection.parallel import is_cancelled, run_all
+from gradsharding._site.transport.sources.content import Body, MemoryContent
 from gradsharding.api.spec import ADDRESSING_STYLES
 from gradsharding.client import RetryPolicy, Store
-from gradsharding.client.connection.parallel import is_cancelled, run_all
-from gradsharding.client.sources.content import Body, MemoryContent
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.store.credentials import resolve_region, static
-from gradsharding.store.endpoint import STYLES, aws_endpoint, bucket_origin
-from gradsharding.store.s3.s3_bucket import S3Bucket
 
 SOON = RetryPolicy(tries=2, pause=0.01)
 

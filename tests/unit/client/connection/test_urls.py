@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from gradsharding.client.connection.url_access import UrlAccess
-from gradsharding.documents.urls import Multipart, ObjectLocation, Read, UpdateUrls, UrlSet
+from gradsharding._coordinator.members.issuing import part_layout
+from gradsharding._shared.documents.urls import Multipart, ObjectLocation, Read, UpdateUrls, UrlSet
+from gradsharding._shared.transfer_sizes import MAX_PARTS, MAX_PUT_BYTES, PART_BYTES
+from gradsharding._site.transport.connection.url_access import UrlAccess
 from gradsharding.errors import ResourceError, UpdateError
-from gradsharding.members.issuing import part_layout
-from gradsharding.transfer_sizes import MAX_PARTS, MAX_PUT_BYTES, PART_BYTES
 
 SECRET = "https://store:9000/b/k?X-Amz-Signature=c0ffee"
 MIB = 1 << 20

@@ -10,10 +10,10 @@ from support.memory_store import MemoryStore
 from support.scripted_server import Reply, serving
 from support.stepped_series import POINTER, SteppedSeries, update_key
 
+from gradsharding._shared.store.wire.retry import RetryPolicy
+from gradsharding._site.transport.connection.operations import put_bytes, read
 from gradsharding.client import UrlAccess
-from gradsharding.client.connection.operations import put_bytes, read
 from gradsharding.errors import ResourceError, StoreRefused, StoreUnreachable
-from gradsharding.store.wire.retry import RetryPolicy
 
 
 @pytest.fixture

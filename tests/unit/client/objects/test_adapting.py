@@ -12,12 +12,12 @@ import safetensors.numpy
 from support.limiting_gateway import Gateway
 from support.memory_store import MemoryStore
 
+from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
+from gradsharding._shared.store.wire.gateway_limits import Breaks, TimeLimitExceeded
+from gradsharding._site.federation.access.base import SeriesAccess
+from gradsharding._site.federation.last_wait import LastWait
 from gradsharding.client import RetryPolicy, Store, UrlAccess, UrlSet, upload
-from gradsharding.client.series.access.base import SeriesAccess
-from gradsharding.client.series.last_wait import LastWait
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.members.issuing import Issuer, UrlRequest
-from gradsharding.store.wire.gateway_limits import Breaks, TimeLimitExceeded
 
 MIB = 1 << 20
 FIRST = "1/a.safetensors"

@@ -12,11 +12,11 @@ from support.strict_s3.memory import StrictMemoryS3
 from support.sweeps import soak
 from support.upload_client import Interrupted, interrupt
 
+from gradsharding._coordinator.members.grants import multipart_bytes
+from gradsharding._coordinator.members.issuing import Issuer, UrlRequest, part_layout
+from gradsharding._coordinator.planning.estimates.cost import of_updates
+from gradsharding._shared.transfer_sizes import PART_BYTES, part_size
 from gradsharding.client import Store, UrlAccess, upload
-from gradsharding.members.grants import multipart_bytes
-from gradsharding.members.issuing import Issuer, UrlRequest, part_layout
-from gradsharding.planning.estimates.cost import of_updates
-from gradsharding.transfer_sizes import PART_BYTES, part_size
 
 MIB = 1 << 20
 KEY = "1/a.safetensors"

@@ -9,9 +9,9 @@ from support.strict_s3 import AWS
 from support.strict_s3.memory import StrictMemoryS3
 from support.upload_client import Client, Interrupted
 
+from gradsharding._site.transport.sources.content import MemoryContent
+from gradsharding._site.transport.sources.digests import md5_batch_size
 from gradsharding.client import Store, upload
-from gradsharding.client.sources.content import MemoryContent
-from gradsharding.client.sources.digests import md5_batch_size
 from gradsharding_reducer import kernels
 
 PART = 5 << 20

@@ -32,11 +32,11 @@ from support.upload_client import (
     with_rule,
 )
 
+from gradsharding._shared.transfer_sizes import MAX_PUT_BYTES
+from gradsharding._site.transport.objects.folder import stored_etag
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.client import Federation, RetryPolicy, Store, UrlAccess, upload
-from gradsharding.client.objects.folder import stored_etag
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
-from gradsharding.transfer_sizes import MAX_PUT_BYTES
 
 PART = 256 << 10
 """Small, but a client needs a second read to compare an object of two parts."""

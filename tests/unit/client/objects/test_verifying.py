@@ -8,7 +8,7 @@ from itertools import accumulate
 
 import pytest
 
-from gradsharding.client.objects.verifying import Verifier
+from gradsharding._site.transport.objects.verifying import Verifier
 from gradsharding_reducer import kernels
 from gradsharding_reducer.kernels.sha256 import supported_kernels
 

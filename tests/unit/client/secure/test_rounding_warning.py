@@ -5,8 +5,8 @@ import pytest
 from support.secure_kit import make_roster
 from support.secure_sites import BASE
 
+from gradsharding._shared.secure.phases import Phase
 from gradsharding.errors import ModelWarning
-from gradsharding.secure.phases import Phase
 
 
 def test_small_site_is_warned_that_its_steps_vanish(board):

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from support.secure_sites import BASE, STEPS
 
+from gradsharding._site.federation.assignment import shared_values
 from gradsharding.client import load
-from gradsharding.client.series.assignment import shared_values
 from gradsharding.errors import StoreRefused
 
 

@@ -27,13 +27,13 @@ from support.stepped_series import (
     update_key,
 )
 
+from gradsharding._site.federation.state_folder import StateFolder
+from gradsharding._site.model_files.filesystem import exclusive_lock, sha256_of
+from gradsharding._site.transport.sources.checksums import checksum_of
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import main
 from gradsharding.client import AsyncFederation, Federation, load
-from gradsharding.client.series.state_folder import StateFolder
-from gradsharding.client.sources.checksums import checksum_of
 from gradsharding.errors import StoreRefused, StoreUnreachable, UpdateError
-from gradsharding.model_files.filesystem import exclusive_lock, sha256_of
 from gradsharding.numpy import save_update
 
 PATCH = f"{model_key(1)}.patch"

@@ -6,10 +6,10 @@ from contextlib import ExitStack
 import pytest
 from support.stepped_series import model_key
 
+from gradsharding._tools.session.store_options import StoreOptions
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli.commands.client.locations import resolve_model
 from gradsharding.errors import ObjectGone
-from gradsharding.sdk.session.store_options import StoreOptions
 
 
 def key_to_download(series):

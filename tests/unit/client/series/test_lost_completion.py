@@ -14,15 +14,15 @@ from support.memory_store import MemoryStore
 from support.secure_sites import BASE, STEPS, Board
 from support.stepped_series import HOUR, POINTER, initial_tensors, model_key, update_key
 
+from gradsharding._coordinator.members.issuing import update_urls
+from gradsharding._shared.documents.invitation import parse_access
+from gradsharding._shared.documents.urls import ObjectLocation
+from gradsharding._shared.store.wire.response import Response
+from gradsharding._site.federation.access.lost_completion import LostCompletion, PresumedComplete
+from gradsharding._site.transport.connection.operations import begin_upload
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import Store, TooLate
-from gradsharding.client.connection.operations import begin_upload
-from gradsharding.client.series.access.lost_completion import LostCompletion, PresumedComplete
-from gradsharding.documents.invitation import parse_access
-from gradsharding.documents.urls import ObjectLocation
 from gradsharding.errors import StoreUnreachable
-from gradsharding.members.issuing import update_urls
-from gradsharding.store.wire.response import Response
 
 MIB = 1 << 20
 ELEMENTS = 1_400_000

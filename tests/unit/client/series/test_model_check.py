@@ -19,15 +19,15 @@ from support.pointers import write_pointer
 from support.round_kit import keys_under, make_round
 from support.series_kit import POINTER, series
 
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding._shared.documents.urls import ObjectLocation, Read, UpdateUrls
+from gradsharding._site.federation.model_check import check_against_model, read_model_header
+from gradsharding._site.joining.command.trainer_output import TrainerOutput
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import parse_series
 from gradsharding.cli import main
 from gradsharding.client import AsyncFederation, Federation, UrlAccess, UrlSet, upload
-from gradsharding.client.series.model_check import check_against_model, read_model_header
-from gradsharding.documents.urls import ObjectLocation, Read, UpdateUrls
 from gradsharding.errors import ModelWarning, ResourceError, UpdateError
-from gradsharding.joining.command.trainer_output import TrainerOutput
-from gradsharding.rounds.state.step import Calls
 
 MODEL, KEY = "digits/0.safetensors", "digits/1/updates/a.safetensors"
 W, B = np.ones((2, 3), np.float32), np.ones(2, np.float32)

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from gradsharding.client.series.no_examples import has_no_examples
-from gradsharding.documents.sit_out import NOTICE_BYTES, is_notice, notice_for
+from gradsharding._shared.documents.sit_out import NOTICE_BYTES, is_notice, notice_for
+from gradsharding._site.federation.no_examples import has_no_examples
 from gradsharding.errors import UpdateError
 from gradsharding.formats import safetensors
 from gradsharding.numpy import save_update

@@ -12,9 +12,9 @@ from support.scripted_server import Reply, passed_on, refusal, serving
 from support.secure_kit import identity_of, make_roster
 from support.secure_sites import eventually
 
+from gradsharding._site.federation.access.origins import OriginPolicy, origin_of_all_buckets
 from gradsharding.cli import main
 from gradsharding.client import AsyncFederation, Federation, Invitation
-from gradsharding.client.series.access.origins import OriginPolicy, origin_of_all_buckets
 from gradsharding.errors import ResourceError, StoreRefused, StoreUnreachable
 
 FINGERPRINT = make_roster(["a", "b", "c", "d"]).fingerprint

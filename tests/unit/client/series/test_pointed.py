@@ -7,9 +7,9 @@ from hashlib import sha256
 import pytest
 from support.memory_store import MemoryStore
 
+from gradsharding._shared.documents.urls import Read
 from gradsharding.api.pointer import Model, digest_of
 from gradsharding.client import UrlAccess, UrlSet, download
-from gradsharding.documents.urls import Read
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused
 
 KEY, PARTS = "m.safetensors", (b"one", b"two")

@@ -6,12 +6,12 @@ from email.utils import formatdate
 import pytest
 from support.access_world import large
 
+from gradsharding._shared.store.wire.response import Response
+from gradsharding._shared.store.wire.retry import RetryPolicy
+from gradsharding._site.federation.access.base import SeriesAccess
+from gradsharding._site.federation.last_wait import LastWait
 from gradsharding.client import Store
-from gradsharding.client.series.access.base import SeriesAccess
-from gradsharding.client.series.last_wait import LastWait
 from gradsharding.errors import ResourceError, StoreRefused
-from gradsharding.store.wire.response import Response
-from gradsharding.store.wire.retry import RetryPolicy
 
 UNCHANGED = Response(304, {}, b"")
 MISSING = Response(404, {}, b"<Error><Code>NoSuchKey</Code></Error>")

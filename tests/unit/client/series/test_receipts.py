@@ -10,12 +10,12 @@ from support.invited_series import InvitedSeries
 from support.memory_store import MemoryStore
 from support.stepped_series import HOUR, initial_tensors, noise, update_key
 
+from gradsharding._shared.documents.invitation import Receipt
+from gradsharding._shared.documents.urls import Multipart
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import TooLate
-from gradsharding.documents.invitation import Receipt
-from gradsharding.documents.urls import Multipart
 from gradsharding.errors import ModelWarning
-from gradsharding.reason.rejection_code import OUTVOTED
+from gradsharding.errors.reason.rejection_code import OUTVOTED
 
 CAUSE = "tensor 'b' is missing"
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from gradsharding._site.federation.same_start import can_count
 from gradsharding.api.pointer import Model, Pointer, SeriesState
-from gradsharding.client.series.same_start import can_count
 
 INITIAL = Model("bucket", "0/model", "etag-0", 8)
 FIRST = Model("bucket", "1/model", "etag-1", 8, "hash-1")

@@ -7,11 +7,11 @@ from support.invited_series import InvitedSeries
 from support.memory_store import MemoryStore
 from support.stepped_series import initial_tensors, model_key, noise, update_key
 
+from gradsharding._shared.documents.invitation import Receipt
+from gradsharding._site.model_files.deltas import NonFiniteDelta
 from gradsharding.api.series import parse_series
 from gradsharding.client import Federation, load
-from gradsharding.documents.invitation import Receipt
 from gradsharding.errors import StoreUnreachable
-from gradsharding.model_files.deltas import NonFiniteDelta
 
 KINDS = {
     "plain": {"compression": None},

@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gradsharding.client import UrlAccess, UrlSet, upload
-from gradsharding.client.sources.conversion import (
+from gradsharding._site.transport.sources.conversion import (
     converted,
     converted_key,
     needs_conversion,
     split_selection,
 )
+from gradsharding.client import UrlAccess, UrlSet, upload
 from gradsharding.errors import UpdateError
 
 VALUES = np.arange(24).reshape(2, 3, 4)

@@ -4,11 +4,14 @@ import pytest
 from support.memory_store import MemoryStore
 from support.small_updates import collect, put, reasons, weights
 
+from gradsharding._coordinator.rounds.collection import header_worker
+from gradsharding._coordinator.rounds.collection.collected import Update
+from gradsharding._coordinator.rounds.collection.frozen_weights import (
+    frozen_warnings,
+    reject_other_frozen,
+)
 from gradsharding.formats import UpdateHeader, safetensors
 from gradsharding.formats.metadata.frozen import FROZEN, Sketch, frozen_mark, marked_frozen
-from gradsharding.rounds.collection import header_worker
-from gradsharding.rounds.collection.collected import Update
-from gradsharding.rounds.collection.frozen_weights import frozen_warnings, reject_other_frozen
 
 
 def mark(value, name="dense.weight", is_quantized=False):

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from gradsharding.errors import ModelWarning
+from gradsharding.errors.reason import WarningCode
 from gradsharding.formats.metadata.metrics import METRICS, encoded, marked_metrics, validated
-from gradsharding.reason import WarningCode
 
 
 def test_encoding_is_canonical():

@@ -10,13 +10,13 @@ from support.access_world import HOUR, World, series
 from support.invitation_secrets import KEY, TYPE, empty_secret, invitation_in
 from support.memory_store import MemoryStore
 
+from gradsharding._coordinator.members.keeper import AccessKeeper
+from gradsharding._shared.documents.invitation import Revocation
+from gradsharding._shared.store.credentials import Credentials
 from gradsharding.api.members import Member
-from gradsharding.documents.invitation import Revocation
 from gradsharding.kube.invitations.mirror import SecretMirror
 from gradsharding.kube.invitations.secret import Unusable
 from gradsharding.kube.runtime.timing import OperatorTiming
-from gradsharding.members.keeper import AccessKeeper
-from gradsharding.store.credentials import Credentials
 
 
 class Secrets:

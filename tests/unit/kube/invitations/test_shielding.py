@@ -5,9 +5,9 @@ import asyncio
 from support.access_world import series
 from support.round_kit import Clock
 
+from gradsharding._shared.store.checks.shielding import Shielding
 from gradsharding.errors import StoreUnreachable
 from gradsharding.kube.invitations.shielding import RETRY_SECONDS, ShieldingCheck
-from gradsharding.store.checks.shielding import Shielding
 
 FAILED = Shielding("no policy")
 PASSED = Shielding()

@@ -9,6 +9,8 @@ from support.member_series import members
 from support.memory_store import MemoryStore
 from support.round_kit import manifest, tensors, upload
 
+from gradsharding._coordinator.platforms.knative.service import PodSettings
+from gradsharding._coordinator.rounds.state.step import RoundPhase
 from gradsharding.kube.rounds.reconciler import RoundReconciler
 from gradsharding.kube.rounds.status import parse_time
 from gradsharding.kube.runtime.driver_factory import DriverFactory
@@ -16,8 +18,6 @@ from gradsharding.kube.runtime.metrics import Metrics
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.series.owned_rounds import members_due
-from gradsharding.platforms.knative.service import PodSettings
-from gradsharding.rounds.state.step import RoundPhase
 
 
 def factory_for(bucket, clock):

@@ -3,13 +3,13 @@
 from itertools import pairwise
 from types import SimpleNamespace
 
+from gradsharding._coordinator.rounds.collection.collected import Rejection
+from gradsharding._coordinator.rounds.collection.collection_status import waiting_step
+from gradsharding._coordinator.rounds.state.step import Counts, RoundPhase
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.rounds.events import AttemptReporter
 from gradsharding.kube.rounds.status import RoundObservation, project
 from gradsharding.kube.runtime.driver_factory import RoundIdentity
-from gradsharding.reason import Reason
-from gradsharding.rounds.collection.collected import Rejection
-from gradsharding.rounds.collection.collection_status import waiting_step
-from gradsharding.rounds.state.step import Counts, RoundPhase
 
 ROUND = RoundIdentity("ns", "round", "uid", created=0.0, owner={}, has_pointer=False)
 

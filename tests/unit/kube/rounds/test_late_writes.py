@@ -23,9 +23,13 @@ from support.round_kit import (
     upload,
 )
 
+from gradsharding._coordinator.execution.task_builder import MARGIN_SECONDS
+from gradsharding._coordinator.platforms.base import FunctionFailed
+from gradsharding._coordinator.platforms.knative.service import PodSettings
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase
 from gradsharding.api.platforms import PLATFORMS
 from gradsharding.errors import RoundFailed, StoreUnreachable
-from gradsharding.execution.task_builder import MARGIN_SECONDS
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.rounds.late_writes import AFTER_SECONDS, WITHIN_SECONDS, LateWrites
 from gradsharding.kube.rounds.reconciler import RoundReconciler
 from gradsharding.kube.rounds.status import RoundObservation, project
@@ -34,10 +38,6 @@ from gradsharding.kube.runtime.driver_factory import DriverFactory
 from gradsharding.kube.runtime.metrics import Metrics
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming
-from gradsharding.platforms.base import FunctionFailed
-from gradsharding.platforms.knative.service import PodSettings
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Calls, RoundPhase
 
 START = 1_800_000_000.0
 SCRATCH = f"{OUTPUT}.round/uid-1/"
@@ -267,7 +267,7 @@ def test_other_round_with_same_output_is_preserved(bucket):
     world.note(object_of(finished))
     bucket.delete([OUTPUT, f"{OUTPUT}.manifest.json"])
     other = make_round(bucket, uid="uid-2", wait=False)
-    from gradsharding.execution.dispatcher import Calls
+    from gradsharding._coordinator.execution.dispatcher import Calls
 
     other.reconcile(Calls())
     theirs, uploads = left(bucket), bucket.list_uploads(OUTPUT)

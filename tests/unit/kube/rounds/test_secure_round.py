@@ -10,15 +10,15 @@ from support.round_kit import PREFIX
 from support.secure_kit import make_roster
 from support.secure_rounds import Sites, resource
 
+from gradsharding._coordinator.platforms.knative.service import PodSettings
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._shared.secure.phases import Phase
 from gradsharding.kube.rounds.reconciler import RoundReconciler
 from gradsharding.kube.rounds.status import find_condition, must_write, project
 from gradsharding.kube.runtime.driver_factory import DriverFactory
 from gradsharding.kube.runtime.metrics import Metrics
 from gradsharding.kube.runtime.settings import Settings
 from gradsharding.kube.runtime.timing import OperatorTiming
-from gradsharding.platforms.knative.service import PodSettings
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.secure.phases import Phase
 
 
 def test_phases_are_polled_between_reconciliations_and_shown_in_the_status():

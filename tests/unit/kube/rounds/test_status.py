@@ -5,6 +5,8 @@ import pytest
 from crd.rules import read_schema
 from support.round_kit import manifest
 
+from gradsharding._coordinator.rounds.rules.manifest import no_participation
+from gradsharding._coordinator.rounds.state.step import Counts, Finished, RoundPhase
 from gradsharding.errors import ModelWarning
 from gradsharding.kube.rounds.status import (
     RoundObservation,
@@ -14,8 +16,6 @@ from gradsharding.kube.rounds.status import (
     parse_time,
     project,
 )
-from gradsharding.rounds.rules.manifest import no_participation
-from gradsharding.rounds.state.step import Counts, Finished, RoundPhase
 
 SPEC = manifest()["spec"]
 T0 = datetime.fromisoformat("2026-11-01T10:00:00Z").timestamp()

@@ -8,10 +8,10 @@ from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import make_round
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.rounds.state.step import Intent, RoundPhase
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.driver import RoundDriver
 from gradsharding.kube.rounds.reconciler import step_unless_unreachable
-from gradsharding.rounds.state.step import Intent, RoundPhase
 
 
 def test_hanging_reconciliation_reports_outage_and_recovers():

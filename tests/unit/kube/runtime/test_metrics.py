@@ -1,8 +1,8 @@
 import pytest
 
+from gradsharding._coordinator.rounds.state.outcome import Attempt
+from gradsharding._shared.store.wire.requests import LAGGED_REQUESTS
 from gradsharding.kube.runtime.metrics import Metrics
-from gradsharding.rounds.state.outcome import Attempt
-from gradsharding.store.wire.requests import LAGGED_REQUESTS
 
 
 def attempt(outcome, **changes):

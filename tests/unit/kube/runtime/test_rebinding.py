@@ -7,13 +7,13 @@ from support.forward_proxy import HOST
 from support.rebinding import Resolver, isolated_network
 from support.round_kit import manifest
 
+from gradsharding._shared.store.credentials import static
 from gradsharding.api.spec import parse_round
 from gradsharding.kube.runtime.driver_factory import DriverFactory
 from gradsharding.kube.runtime.endpoints import EndpointRefused, checked_addresses
 from gradsharding.kube.runtime.secrets import RotatingKeys
 from gradsharding.kube.runtime.settings import PodSettings, Settings
 from gradsharding.kube.wiring import OperatorWiring, choose_bucket
-from gradsharding.store.credentials import static
 
 OPERATIONS = {
     "list": lambda bucket: bucket.list("updates/"),

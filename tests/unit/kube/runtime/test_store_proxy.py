@@ -7,9 +7,9 @@ from support.forward_proxy import forward_proxy
 from support.reducer.object_server import ObjectServer
 from support.round_kit import spec
 
+from gradsharding._shared.store.credentials import static
 from gradsharding.kube.runtime.settings import read_settings
 from gradsharding.kube.wiring import OperatorWiring, choose_bucket
-from gradsharding.store.credentials import static
 
 
 @pytest.mark.parametrize(("value", "is_proxied"), [("", False), ("false", False), ("true", True)])

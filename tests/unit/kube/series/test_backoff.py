@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from gradsharding._coordinator.series.stepping.step import RUNNING_SECONDS, Decision
 from gradsharding.errors import StoreUnreachable
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.runtime.work_queue import QueueLimits, WorkQueue
 from gradsharding.kube.series.api import Conflict
 from gradsharding.kube.series.reconciler import SeriesReconciler
-from gradsharding.series.stepping.step import RUNNING_SECONDS, Decision
 
 TIMING = OperatorTiming()
 OUTAGE = [StoreUnreachable("the store is down")] * 6

@@ -6,11 +6,11 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from support.metrics import series_gauges
 
+from gradsharding._coordinator.series.progress import SeriesProgress
+from gradsharding._coordinator.series.stepping.position import SeriesPosition
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.series.gauges import SeriesGauges, blocking_reason_of
 from gradsharding.kube.series.status import project
-from gradsharding.reason import Reason
-from gradsharding.series.progress import SeriesProgress
-from gradsharding.series.stepping.position import SeriesPosition
 
 CREATED = 1793491200.0
 HOUR = 3600

@@ -3,11 +3,11 @@
 import pytest
 from support.series_kit import series
 
+from gradsharding._coordinator.series.progress import RoundEnd
 from gradsharding.api.series import parse_series
 from gradsharding.api.spec import parse_round
 from gradsharding.kube.rounds.reconciler import identity_of
 from gradsharding.kube.series.owned_rounds import delivered_to, owned_rounds, round_body
-from gradsharding.series.progress import RoundEnd
 
 OWNER = {
     "apiVersion": "gradsharding.dev/v1alpha1",

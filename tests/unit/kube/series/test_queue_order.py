@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from gradsharding._coordinator.series.stepping.step import Decision
 from gradsharding.kube.runtime.availability import Backoff
 from gradsharding.kube.runtime.timing import OperatorTiming
 from gradsharding.kube.runtime.work_queue import FIRST, QueueLimits, WorkQueue, store_of
 from gradsharding.kube.series.controller import SeriesController, on_owned_round_event
 from gradsharding.kube.series.reconciler import SeriesReconciler
-from gradsharding.series.stepping.step import Decision
 
 STORE = store_of({})
 HOUR = 3600.0

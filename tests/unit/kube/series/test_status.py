@@ -4,7 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from gradsharding._coordinator.series.progress import SeriesProgress
+from gradsharding._coordinator.series.stepping.position import SeriesPosition
 from gradsharding.errors import ModelWarning
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.series.status import (
     is_over,
     project,
@@ -12,9 +15,6 @@ from gradsharding.kube.series.status import (
     rounds_ended,
     succeeded,
 )
-from gradsharding.reason import Reason
-from gradsharding.series.progress import SeriesProgress
-from gradsharding.series.stepping.position import SeriesPosition
 
 NOW = 1793491200.0
 PROGRESS = SeriesProgress(8, 6, 6, (7,))

@@ -2,12 +2,12 @@
 
 import pytest
 
+from gradsharding._coordinator.series.housekeeping.maintenance import SeriesStanding
+from gradsharding._coordinator.series.ranking.value import Best
+from gradsharding._coordinator.series.stepping.position import SeriesPosition
 from gradsharding.errors import ModelWarning
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.series.status import project
-from gradsharding.reason import Reason
-from gradsharding.series.housekeeping.maintenance import SeriesStanding
-from gradsharding.series.ranking.value import Best
-from gradsharding.series.stepping.position import SeriesPosition
 
 
 def status_after(old, standing):

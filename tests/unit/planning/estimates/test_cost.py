@@ -9,16 +9,22 @@ from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import AT_ONCE, make_round, run, spec, tensors, upload
 
+from gradsharding._coordinator.planning.estimates import cost
+from gradsharding._coordinator.planning.estimates.compare import (
+    TIME_TOLERANCE,
+    Estimate,
+    compare,
+    knee,
+    pareto,
+)
+from gradsharding._coordinator.planning.estimates.cost import Work, effort, of_updates, shard_time
+from gradsharding._coordinator.planning.estimates.cpu import FOR_SHARD_COUNTS, CpuTimes
+from gradsharding._coordinator.planning.sizing import memory
+from gradsharding._coordinator.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_READ
+from gradsharding._coordinator.planning.sizing.task_size import Tasks
+from gradsharding._coordinator.platforms.aws_lambda.prices import MEMORIES, estimate
 from gradsharding.api.platforms import LAMBDA
 from gradsharding.errors import RoundFailed
-from gradsharding.planning.estimates import cost
-from gradsharding.planning.estimates.compare import TIME_TOLERANCE, Estimate, compare, knee, pareto
-from gradsharding.planning.estimates.cost import Work, effort, of_updates, shard_time
-from gradsharding.planning.estimates.cpu import FOR_SHARD_COUNTS, CpuTimes
-from gradsharding.planning.sizing import memory
-from gradsharding.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_READ
-from gradsharding.planning.sizing.task_size import Tasks
-from gradsharding.platforms.aws_lambda.prices import MEMORIES, estimate
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.methods.work import work_of

@@ -7,11 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gradsharding.errors import UpdateError
-from gradsharding.formats import TensorEntry, UpdateHeader
-from gradsharding.formats.differences import difference
-from gradsharding.formats.metadata.loaders import ORDER
-from gradsharding.planning.inputs.layout import (
+from gradsharding._coordinator.planning.inputs.layout import (
     DROPPED,
     METADATA_BYTES,
     Tensor,
@@ -19,6 +15,10 @@ from gradsharding.planning.inputs.layout import (
     extents,
     merge_metadata,
 )
+from gradsharding.errors import UpdateError
+from gradsharding.formats import TensorEntry, UpdateHeader
+from gradsharding.formats.differences import difference
+from gradsharding.formats.metadata.loaders import ORDER
 from gradsharding_reducer.task import DTYPES, ContractError, Extent, Run, canonical_json
 
 A = ("a", "F32", (2,))

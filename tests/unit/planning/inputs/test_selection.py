@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gradsharding._coordinator.planning.inputs.layout import Selection
 from gradsharding.errors import UpdateError
 from gradsharding.formats import TensorEntry
 from gradsharding.formats.selection import check_selected
-from gradsharding.planning.inputs.layout import Selection
 
 LETTERS = st.text("aB.*?[]!-|()\n", max_size=6)
 NAMES = st.text("aBb.-|()\n", max_size=6)

@@ -4,10 +4,10 @@ import re
 
 import pytest
 
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.vote import Disagreement, canonical_layout
 from gradsharding.formats import TensorEntry, UpdateHeader
 from gradsharding.formats.differences import difference
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.vote import Disagreement, canonical_layout
 
 A = ("a", "F32", (2,))
 B = ("b", "F32", (3, 1))

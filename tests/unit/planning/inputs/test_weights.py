@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gradsharding._coordinator.planning.inputs.participant import capped
+from gradsharding._tools.verification import reference
 from gradsharding.api.shares import min_participants
-from gradsharding.planning.inputs.participant import capped
-from gradsharding.verification import reference
 
 SHARES = st.decimals("0.01", "1", places=2).map(float)
 WEIGHTS = st.lists(st.integers(1, 100) | st.integers(1, 2**53), min_size=1, max_size=20)

@@ -2,16 +2,16 @@
 
 from support.round_kit import spec
 
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import Participant, UpdateObject
-from gradsharding.planning.outputs.base_model import (
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import Participant, UpdateObject
+from gradsharding._coordinator.planning.outputs.base_model import (
     BaseModelPlan,
     PatchOutput,
     PinnedInput,
     StateVector,
 )
-from gradsharding.planning.outputs.split import OutputFile
-from gradsharding.planning.planner import PlanRequest, first_plan
+from gradsharding._coordinator.planning.outputs.split import OutputFile
+from gradsharding._coordinator.planning.planner import PlanRequest, first_plan
 from gradsharding_reducer.task import DELTAS, Extent, OutputKind
 
 LAYOUT = TensorLayout.of([("a", "F16", (12_000_000,)), ("b", "F16", (9_000_000,))])

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.outputs.parts import assign_parts
+from gradsharding._coordinator.planning.outputs.split import index_text, split_as
 from gradsharding.formats.checkpoint import joined
 from gradsharding.formats.header import TensorEntry, UpdateHeader
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.outputs.parts import assign_parts
-from gradsharding.planning.outputs.split import index_text, split_as
 
 KEY = "m/model.safetensors.index.json"
 KINDS = [("a", "F32", (4,)), ("none", "F32", (0,)), ("b", "F32", (2,)), ("c", "F16", (3,))]

@@ -5,10 +5,10 @@ import itertools
 
 import pytest
 
+from gradsharding._coordinator.planning.estimates.cost import Work, effort
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, RATES, function_usd
 from gradsharding.api.platforms import LAMBDA
 from gradsharding.errors import RoundFailed
-from gradsharding.planning.estimates.cost import Work, effort
-from gradsharding.platforms.aws_lambda.prices import PRICES, RATES, function_usd
 from gradsharding_reducer.methods import METHODS
 
 FREE_REQUESTS = dataclasses.replace(

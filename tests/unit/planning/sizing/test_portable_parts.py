@@ -4,12 +4,12 @@ import pytest
 from support import split_rounds
 from support.round_kit import spec
 
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import Participant
-from gradsharding.planning.outputs.split import OutputFile
-from gradsharding.planning.planner import PlanRequest, first_plan
-from gradsharding.planning.sizing.sizes import PREFERRED_PART
-from gradsharding.transfer_sizes import PORTABLE_PARTS
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import Participant
+from gradsharding._coordinator.planning.outputs.split import OutputFile
+from gradsharding._coordinator.planning.planner import PlanRequest, first_plan
+from gradsharding._coordinator.planning.sizing.sizes import PREFERRED_PART
+from gradsharding._shared.transfer_sizes import PORTABLE_PARTS
 from gradsharding_reducer.task import Extent
 
 ELEMENTS_PER_GB = 250_000_000

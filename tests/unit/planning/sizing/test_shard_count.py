@@ -3,17 +3,22 @@
 import pytest
 from support.round_kit import spec
 
+from gradsharding._coordinator.planning.estimates.cost import Work, aws_rates, effort
+from gradsharding._coordinator.planning.estimates.cpu import FOR_SHARD_COUNTS
+from gradsharding._coordinator.planning.estimates.soonest import TOLERANCE
+from gradsharding._coordinator.planning.estimates.workload import workload
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import Participant
+from gradsharding._coordinator.planning.planner import (
+    PlanRequest,
+    expected,
+    first_plan,
+    shard_count,
+)
+from gradsharding._coordinator.planning.sizing.tuning import DEFAULT
+from gradsharding._coordinator.platforms.aws_lambda.prices import estimate
+from gradsharding._tools.plans.estimates import estimated, higher_limits
 from gradsharding.api.platforms import LAMBDA
-from gradsharding.planning.estimates.cost import Work, aws_rates, effort
-from gradsharding.planning.estimates.cpu import FOR_SHARD_COUNTS
-from gradsharding.planning.estimates.soonest import TOLERANCE
-from gradsharding.planning.estimates.workload import workload
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import Participant
-from gradsharding.planning.planner import PlanRequest, expected, first_plan, shard_count
-from gradsharding.planning.sizing.tuning import DEFAULT
-from gradsharding.platforms.aws_lambda.prices import estimate
-from gradsharding.sdk.inspection.estimates import estimated, higher_limits
 from gradsharding_reducer.task import Extent
 
 RESNET, VGG = 44_726_568, 537_206_056

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from support.lambda_platform import FUNCTION, RESULT, TASK
 
+from gradsharding._coordinator.platforms.aws_lambda.clients import SharedClients
+from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
 from gradsharding.errors import RoundFailed
-from gradsharding.platforms.aws_lambda.clients import SharedClients
-from gradsharding.platforms.aws_lambda.platform import LambdaPlatform
 
 
 @pytest.mark.parametrize(

@@ -9,11 +9,11 @@ from botocore import UNSIGNED, credentials
 from botocore.config import Config
 from support.aws_identity import ROLE, IdentityServer, clear_aws_environment
 
+from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform, connect
+from gradsharding._coordinator.platforms.aws_lambda.session import open_session
+from gradsharding._coordinator.platforms.base import FunctionSpec, Unreachable
 from gradsharding.cli import main
 from gradsharding.errors import RoundFailed
-from gradsharding.platforms.aws_lambda.platform import LambdaPlatform, connect
-from gradsharding.platforms.aws_lambda.session import open_session
-from gradsharding.platforms.base import FunctionSpec, Unreachable
 
 KEYS = "aws_access_key_id = BASE\naws_secret_access_key = never-shown\n"
 ASSUMED = f"role_arn = {ROLE}\nsource_profile = base\n[profile base]\n{KEYS}"

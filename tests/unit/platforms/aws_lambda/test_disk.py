@@ -8,10 +8,10 @@ import pytest
 from support.lambda_platform import CONFIGURATION, FUNCTION, TASK
 from support.parts_in_files import with_files
 
+from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
+from gradsharding._coordinator.platforms.base import DiskFailed
 from gradsharding.errors import RoundFailed
-from gradsharding.platforms.aws_lambda.platform import LambdaPlatform
-from gradsharding.platforms.base import DiskFailed
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 
 def run(function, *, only_check=False):

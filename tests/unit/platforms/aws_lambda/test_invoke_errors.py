@@ -10,11 +10,14 @@ from support.lambda_platform import CONFIGURATION, FUNCTION, TASK
 from support.memory_store import MemoryStore
 from support.round_kit import assert_mean, make_round, run, spec, tensors, upload
 
+from gradsharding._coordinator.platforms.aws_lambda.errors import (
+    map_client_error,
+    unreachable_error,
+)
+from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
+from gradsharding._coordinator.platforms.base import FunctionFailed, Unreachable
 from gradsharding.errors import RoundFailed
-from gradsharding.platforms.aws_lambda.errors import map_client_error, unreachable_error
-from gradsharding.platforms.aws_lambda.platform import LambdaPlatform
-from gradsharding.platforms.base import FunctionFailed, Unreachable
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 
 ABOUT_THE_REQUEST = {
     "DurableExecutionAlreadyStartedException",

@@ -8,14 +8,14 @@ from functools import partial
 
 import pytest
 
-from gradsharding.cli import main
-from gradsharding.cli.wiring import Wiring
-from gradsharding.platforms.aws_lambda.package import (
+from gradsharding._coordinator.platforms.aws_lambda.package import (
     Target,
     build,
     compile_entries,
     find_interpreter,
 )
+from gradsharding.cli import main
+from gradsharding.cli.wiring import Wiring
 
 HERE = f"{sys.version_info.major}.{sys.version_info.minor}"
 build_without_numpy = partial(build, fetch=lambda pins, target, directory: None)

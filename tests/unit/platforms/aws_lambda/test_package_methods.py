@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 from support.custom_rounds import EXAMPLES
 
+from gradsharding._coordinator.platforms.aws_lambda import package
 from gradsharding.cli import main
 from gradsharding.cli.wiring import Wiring
-from gradsharding.platforms.aws_lambda import package
 
 FEDNOVA = EXAMPLES / "fednova.py"
 QFEDAVG = EXAMPLES / "qfedavg.py"

@@ -10,11 +10,11 @@ from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import document, make_round, run, spec, tensors, upload
 
-from gradsharding.planning.estimates.cost import Work
-from gradsharding.planning.estimates.cpu import XEON
-from gradsharding.platforms.aws_lambda.prices import PRICES, estimate, measured_cost
-from gradsharding.platforms.base import OutOfMemory, Throttled
-from gradsharding.platforms.registry import measured_cost as cost_of_any
+from gradsharding._coordinator.planning.estimates.cost import Work
+from gradsharding._coordinator.planning.estimates.cpu import XEON
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, estimate, measured_cost
+from gradsharding._coordinator.platforms.base import OutOfMemory, Throttled
+from gradsharding._coordinator.platforms.registry import measured_cost as cost_of_any
 from gradsharding_reducer.task import Runtime
 
 VGG = Work(537_206_056, 8_000, 20, timeout_seconds=300)

@@ -8,9 +8,9 @@ from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import MANY_PARTS, assert_mean, make_round, run, spec, tensors, upload
 
-from gradsharding.platforms.aws_lambda.platform import LambdaPlatform
-from gradsharding.platforms.aws_lambda.quota import ObservedQuota
-from gradsharding.platforms.base import FunctionFailed, Throttled
+from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
+from gradsharding._coordinator.platforms.aws_lambda.quota import ObservedQuota
+from gradsharding._coordinator.platforms.base import FunctionFailed, Throttled
 
 QUOTA = 10
 SHARDS = 16

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from support.lambda_platform import FUNCTION, RESULT, TASK
 
+from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
 from gradsharding.errors import RoundFailed
-from gradsharding.platforms.aws_lambda.platform import LambdaPlatform
 
 
 def test_prepare_reloads_refused_credentials(fake, monkeypatch):

@@ -7,15 +7,14 @@ from dataclasses import replace
 import pytest
 from botocore import exceptions as aws
 
-from gradsharding.errors import RoundFailed
-from gradsharding.platforms.aws_lambda.commands import UpdateCommands
-from gradsharding.platforms.aws_lambda.errors import (
+from gradsharding._coordinator.platforms.aws_lambda.commands import UpdateCommands
+from gradsharding._coordinator.platforms.aws_lambda.errors import (
     map_client_error,
     retry_after,
     unreachable_error,
 )
-from gradsharding.platforms.aws_lambda.readiness import Readiness, check, origins
-from gradsharding.platforms.aws_lambda.response import (
+from gradsharding._coordinator.platforms.aws_lambda.readiness import Readiness, check, origins
+from gradsharding._coordinator.platforms.aws_lambda.response import (
     InvokeResponse,
     Report,
     parse_response,
@@ -23,8 +22,8 @@ from gradsharding.platforms.aws_lambda.response import (
     read_tail,
     without_urls,
 )
-from gradsharding.platforms.aws_lambda.session import _explained
-from gradsharding.platforms.base import (
+from gradsharding._coordinator.platforms.aws_lambda.session import _explained
+from gradsharding._coordinator.platforms.base import (
     FunctionFailed,
     FunctionSpec,
     OutOfMemory,
@@ -33,7 +32,8 @@ from gradsharding.platforms.base import (
     TimedOut,
     Unreachable,
 )
-from gradsharding.store.credentials.aws_config import Profile
+from gradsharding._shared.store.credentials.aws_config import Profile
+from gradsharding.errors import RoundFailed
 from gradsharding_reducer.task import Outcome, ReduceResult
 
 RESULT = ReduceResult("round", 1, 0, "0" * 64, Outcome.DONE)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from gradsharding.store.endpoint import aws_endpoint, bucket_origin
+from gradsharding._shared.store.endpoint import aws_endpoint, bucket_origin
 
 DOCS = Path(__file__).parents[4] / "docs"
 TEMPLATE = DOCS / "lambda/stack.yaml"

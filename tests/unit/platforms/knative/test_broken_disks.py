@@ -11,7 +11,7 @@ from support.knative_platform import FUNCTION, QUICK, RESULT, Task, refusal, wor
 from support.parts_in_files import with_files
 from support.pods import pod
 
-from gradsharding.platforms.base import DiskFailed, InvocationError, Unreachable
+from gradsharding._coordinator.platforms.base import DiskFailed, InvocationError, Unreachable
 
 FAILURE = json.dumps({"error": "Read-only file system", "cause": "disk"})
 HEALTHY = "healthy"

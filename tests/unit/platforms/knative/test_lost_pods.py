@@ -9,10 +9,10 @@ from kubernetes.aio.client import V1PodCondition, V1PodReadinessGate, V1PodSpec,
 from support.knative_platform import RESULT, Api, Task, refusal, world
 from support.pods import pod
 
-from gradsharding.execution.retries import Limits, ShardState, after
-from gradsharding.platforms.base import NodeLost
-from gradsharding.platforms.knative.lost_pods import LostPods
-from gradsharding.platforms.knative.timing import KnativeTiming
+from gradsharding._coordinator.execution.retries import Limits, ShardState, after
+from gradsharding._coordinator.platforms.base import NodeLost
+from gradsharding._coordinator.platforms.knative.lost_pods import LostPods
+from gradsharding._coordinator.platforms.knative.timing import KnativeTiming
 
 READY = {"Ready": "True", "ContainersReady": "True"}
 STARTING = {"Ready": "False", "ContainersReady": "False"}

@@ -11,9 +11,9 @@ from kubernetes.aio.client import V1ObjectMeta, V1Pod, V1PodCondition, V1PodStat
 from support.knative_platform import FUNCTION, QUICK, RESULT, Api, Task, refusal, world
 from support.pods import NO_ROOM, ended, evicted, pod, rejected, waiting
 
-from gradsharding.platforms.base import Unreachable, one_line
-from gradsharding.platforms.knative.monitor import FunctionMonitor, Inspection, PodWait
-from gradsharding.platforms.knative.timing import KnativeTiming
+from gradsharding._coordinator.platforms.base import Unreachable, one_line
+from gradsharding._coordinator.platforms.knative.monitor import FunctionMonitor, Inspection, PodWait
+from gradsharding._coordinator.platforms.knative.timing import KnativeTiming
 
 QUOTA = 'pods "f-1" is forbidden: exceeded quota: small'
 DENIED = 'failed to create deployment: admission webhook "policy" denied the request: no label'

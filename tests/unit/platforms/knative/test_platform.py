@@ -22,8 +22,7 @@ from kubernetes.aio.client import (
 )
 from support.knative_platform import FUNCTION, QUICK, RESULT, Api, Task, refusal, world
 
-from gradsharding.errors import RoundFailed
-from gradsharding.platforms.base import (
+from gradsharding._coordinator.platforms.base import (
     FunctionFailed,
     InvocationError,
     OutOfMemory,
@@ -32,11 +31,12 @@ from gradsharding.platforms.base import (
     TimedOut,
     Unreachable,
 )
-from gradsharding.platforms.knative.api import KnativeApi
-from gradsharding.platforms.knative.functions import KnativeFunctions
-from gradsharding.platforms.knative.platform import KnativePlatform
-from gradsharding.platforms.knative.service import LAST_USED, PodSettings
-from gradsharding.platforms.knative.timing import KnativeTiming
+from gradsharding._coordinator.platforms.knative.api import KnativeApi
+from gradsharding._coordinator.platforms.knative.functions import KnativeFunctions
+from gradsharding._coordinator.platforms.knative.platform import KnativePlatform
+from gradsharding._coordinator.platforms.knative.service import LAST_USED, PodSettings
+from gradsharding._coordinator.platforms.knative.timing import KnativeTiming
+from gradsharding.errors import RoundFailed
 from gradsharding_reducer.task import Outcome
 
 

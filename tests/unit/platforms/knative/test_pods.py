@@ -10,7 +10,7 @@ from kubernetes.aio.client import (
 )
 from support.pods import NO_ROOM, RUNNING, ended, pod, waiting
 
-from gradsharding.platforms.knative.pods import killed_for_memory, why_not_running
+from gradsharding._coordinator.platforms.knative.pods import killed_for_memory, why_not_running
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from kubernetes.aio.client import V1PodCondition
 from support.knative_platform import FUNCTION, QUICK, Api, Task, refusal, world
 from support.pods import pod
 
-from gradsharding.platforms.base import Throttled, Unreachable
+from gradsharding._coordinator.platforms.base import Throttled, Unreachable
 
 UIDS = [str(number) for number in range(300)]
 READY = pod(conditions=[V1PodCondition(type="Ready", status="True")])

@@ -9,7 +9,7 @@ from aiohttp import web
 from kubernetes.aio.client import ApiException
 from support.knative_platform import FUNCTION, QUICK, refusal, world
 
-from gradsharding.platforms.knative.waking import (
+from gradsharding._coordinator.platforms.knative.waking import (
     MAX_PODS,
     REPEAT_SECONDS,
     WINDOW_SECONDS,

@@ -13,7 +13,7 @@ from support.reducer.mean_folds import FLOATS, valid
 from support.reducer.reference import NUMPY
 from support.sweeps import examples
 
-from gradsharding.verification import reference
+from gradsharding._tools.verification import reference
 from gradsharding_reducer.findings import BadKind, Findings
 from gradsharding_reducer.methods.base import FoldMemory
 from gradsharding_reducer.methods.folds.exact import ExactSum

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gradsharding.verification import reference
+from gradsharding._tools.verification import reference
 from gradsharding_reducer.noise.gaussian import BLOCK_BYTES, Gaussian
 from gradsharding_reducer.noise.normal import log, quantile
 

@@ -14,7 +14,7 @@ from support.reducer.median_cases import cases
 from support.reducer.reference import NUMPY, nearest_bf16
 from support.sweeps import examples
 
-from gradsharding.verification import reference
+from gradsharding._tools.verification import reference
 from gradsharding_reducer import elements
 from gradsharding_reducer.findings import Findings
 from gradsharding_reducer.methods import METHODS

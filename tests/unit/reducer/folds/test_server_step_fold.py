@@ -10,7 +10,7 @@ from support.reducer.mean_folds import FLOATS
 from support.reducer.reference import NUMPY
 from support.sweeps import examples
 
-from gradsharding.verification import reference
+from gradsharding._tools.verification import reference
 from gradsharding_reducer.findings import Findings
 from gradsharding_reducer.methods import METHODS, built_in
 from gradsharding_reducer.methods.base import FoldMemory, Segment

@@ -7,7 +7,7 @@ import pytest
 from support.reducer.object_server import ObjectServer, error
 from support.reducer.shards import make_shard
 
-from gradsharding.execution.task_budget import budget
+from gradsharding._coordinator.execution.task_budget import budget
 from gradsharding_reducer.invocation.failures import ReducerFailure, StoreFailure
 from gradsharding_reducer.network.addresses import connect_first
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins

@@ -10,7 +10,11 @@ from support.memory_store import MemoryStore
 from support.round_kit import OUTPUT, PREFIX, checkpoint, document, spec, tensors
 from support.small_updates import accepted, aggregate, collect, put, reasons, warned, weights
 
-from gradsharding.documents.keys import MANIFEST_SUFFIX
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.propose import quorum_failure
+from gradsharding._shared.documents.keys import MANIFEST_SUFFIX
+from gradsharding._tools.verification.verify import verify
+from gradsharding.errors.reason import Reason
 from gradsharding.formats import safetensors
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.preparation import (
@@ -20,10 +24,6 @@ from gradsharding.formats.metadata.preparation import (
     labels_mark,
 )
 from gradsharding.formats.model_config import CONFIG, encoded, meaning_of
-from gradsharding.reason import Reason
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.propose import quorum_failure
-from gradsharding.verification.verify import verify
 
 MODEL = {"key": "start.safetensors"}
 ONES = np.ones(2, "f4")

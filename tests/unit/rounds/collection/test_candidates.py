@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsharding.rounds.collection.candidates import describe_ignored, ignored
+from gradsharding._coordinator.rounds.collection.candidates import describe_ignored, ignored
 
 
 @pytest.mark.parametrize(

@@ -23,10 +23,10 @@ from support.round_kit import (
     upload_checkpoint,
 )
 
+from gradsharding._coordinator.rounds.collection.candidates import NOT_ALONE
+from gradsharding._coordinator.rounds.collection.collect import Collector, CollectorLimits
+from gradsharding._tools.verification.verify import verify
 from gradsharding.formats.names import INDEX_NAME
-from gradsharding.rounds.collection.candidates import NOT_ALONE
-from gradsharding.rounds.collection.collect import Collector, CollectorLimits
-from gradsharding.verification.verify import verify
 
 KEY = f"{PREFIX}a/{INDEX_NAME}"
 FIRST = "model-00001-of-00003.safetensors"

@@ -11,12 +11,8 @@ import pytest
 from support.memory_store import MemoryStore
 from support.update_files import safetensors_file, tensors_of, update, with_header
 
-from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.formats import FRONT_BYTES
-from gradsharding.formats.names import is_candidate
-from gradsharding.planning.inputs.layout import merge_metadata
-from gradsharding.reason.rejection_code import NO_ROOM
-from gradsharding.rounds.collection.collect import (
+from gradsharding._coordinator.planning.inputs.layout import merge_metadata
+from gradsharding._coordinator.rounds.collection.collect import (
     Collector,
     CollectorLimits,
     Quorum,
@@ -24,7 +20,11 @@ from gradsharding.rounds.collection.collect import (
     quorum,
     select,
 )
-from gradsharding.rounds.collection.collected import Collected
+from gradsharding._coordinator.rounds.collection.collected import Collected
+from gradsharding.errors import StoreRefused, StoreUnreachable
+from gradsharding.errors.reason.rejection_code import NO_ROOM
+from gradsharding.formats import FRONT_BYTES
+from gradsharding.formats.names import is_candidate
 from gradsharding_reducer.task import Extent
 
 W = ("F32", 4, [2])

@@ -17,14 +17,14 @@ from support.encoded_updates import (
 from support.round_kit import spec
 from support.small_updates import accepted, collect, put, reasons, warned
 
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.inputs.participant import UpdateObject
+from gradsharding._coordinator.rounds.collection import header_worker
+from gradsharding._coordinator.rounds.collection.collect import Collector, CollectorLimits
+from gradsharding._coordinator.rounds.collection.headers import Headers
+from gradsharding._coordinator.rounds.collection.update_reader import UpdateReader
 from gradsharding.formats import safetensors
 from gradsharding.formats.metadata import patch
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.planning.inputs.participant import UpdateObject
-from gradsharding.rounds.collection import header_worker
-from gradsharding.rounds.collection.collect import Collector, CollectorLimits
-from gradsharding.rounds.collection.headers import Headers
-from gradsharding.rounds.collection.update_reader import UpdateReader
 from gradsharding_reducer.task import Span
 
 RANDOM = np.random.default_rng(0)

@@ -9,9 +9,9 @@ from rich.console import Console
 from rich.progress import Progress
 from support.round_kit import PREFIX, make_round, spec, tensors, upload
 
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding._tools.session.progress import ProgressReporter
 from gradsharding.cli.ui.display import Bar, Display, Lines
-from gradsharding.rounds.state.step import Calls
-from gradsharding.sdk.session.progress import ProgressReporter
 
 CAUSE = r"b\.safetensors': num_examples is missing"
 

@@ -6,8 +6,7 @@ import threading
 import pytest
 from support.round_kit import OUTPUT, document, keys_under, make_round, run, spec, tensors, upload
 
-from gradsharding.errors import StoreRefused
-from gradsharding.rounds.collection.config_files import (
+from gradsharding._coordinator.rounds.collection.config_files import (
     MAX_BYTES,
     MAX_FILES,
     MAX_SMALL_BYTES,
@@ -15,7 +14,8 @@ from gradsharding.rounds.collection.config_files import (
     config_warnings,
     copy_config,
 )
-from gradsharding.rounds.state.step import Calls, RoundPhase
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase
+from gradsharding.errors import StoreRefused
 
 NAMES = ["config.json", "merges.txt", "tokenizer.json"]
 

@@ -17,16 +17,16 @@ from support.pointers import write_pointer
 from support.round_kit import SMALL, make_round, run
 from support.small_updates import weights
 
+from gradsharding._coordinator.rounds.collection.agreement import UNMARKED
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.participation import member_outcomes
+from gradsharding._coordinator.rounds.results import committed_manifest, ended_manifest
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase
+from gradsharding._tools.plans.preview import preview
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.pointer import SeriesState
+from gradsharding.errors.reason import Reason
 from gradsharding.formats.metadata.metrics import METRICS
-from gradsharding.reason import Reason
-from gradsharding.rounds.collection.agreement import UNMARKED
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.participation import member_outcomes
-from gradsharding.rounds.results import committed_manifest, ended_manifest
-from gradsharding.rounds.state.step import Calls, RoundPhase
-from gradsharding.sdk.inspection.preview import preview
-from gradsharding.verification.verify import verify
 
 SERIES = late_series(exponent=1)
 

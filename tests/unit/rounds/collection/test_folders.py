@@ -6,8 +6,8 @@ import pytest
 from support.round_kit import PREFIX, checkpoint, document, make_round, run, spec, tensors
 from support.small_updates import accepted, aggregate, collect, put, reasons, warned, weights
 
+from gradsharding._coordinator.rounds.collection.propose import no_quorum
 from gradsharding.formats.metadata.num_examples import written
-from gradsharding.rounds.collection.propose import no_quorum
 
 W = "model.safetensors"
 ADAPTER = "adapter_model.safetensors"

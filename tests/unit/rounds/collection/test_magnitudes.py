@@ -10,11 +10,11 @@ from support.memory_store import MemoryStore
 from support.round_kit import PREFIX, document, make_round, output_tensors, spec
 from support.small_updates import aggregate, reasons, warned
 
+from gradsharding._coordinator.rounds.collection.base_model import read_base_inputs
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.state.step import Calls
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.numpy import save_update
-from gradsharding.rounds.collection.base_model import read_base_inputs
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.state.step import Calls
 
 START = "start.safetensors"
 SHAPE = (64, 64)

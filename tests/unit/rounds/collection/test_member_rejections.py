@@ -8,13 +8,16 @@ import safetensors.numpy
 from support.memory_store import MemoryStore
 from support.round_kit import PREFIX, manifest, tensors, upload
 
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.collected import Rejection
+from gradsharding._coordinator.rounds.collection.collection_status import (
+    _first_rejection,
+    member_rejections,
+)
+from gradsharding._coordinator.rounds.state.rejections import MAX_CAUSE_CHARACTERS
 from gradsharding.api.members import Member
 from gradsharding.api.spec import parse_round
-from gradsharding.reason.rejection_code import RejectionCode, rejection_code
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.collected import Rejection
-from gradsharding.rounds.collection.collection_status import _first_rejection, member_rejections
-from gradsharding.rounds.state.rejections import MAX_CAUSE_CHARACTERS
+from gradsharding.errors.reason.rejection_code import RejectionCode, rejection_code
 
 
 def collect_disagreement():

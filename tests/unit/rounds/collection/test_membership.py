@@ -19,19 +19,19 @@ from support.round_kit import (
     upload_checkpoint,
 )
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.collected import Attendance
+from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._shared.documents.sit_out import notice_for
+from gradsharding._tools.plans.preview import preview
+from gradsharding._tools.verification.verify import verify
 from gradsharding.api.members import Member
-from gradsharding.documents.manifest import Manifest
-from gradsharding.documents.sit_out import notice_for
 from gradsharding.errors import RoundFailed
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.reason import Reason
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.collected import Attendance
-from gradsharding.rounds.collection.propose import propose
-from gradsharding.rounds.state.step import Calls, RoundPhase
-from gradsharding.rounds.state.timing import Timing
-from gradsharding.sdk.inspection.preview import preview
-from gradsharding.verification.verify import verify
+from gradsharding.errors.reason import Reason
 
 THREE = "north", "south", "west"
 

@@ -15,17 +15,20 @@ from support import hostile_documents as hostile
 from support.memory_store import MemoryStore
 from support.sweeps import soak
 
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.rounds.collection import header_worker
+from gradsharding._coordinator.rounds.collection.collect import Collector, UpdateRules
+from gradsharding._coordinator.rounds.collection.expected_model import ExpectedModel
+from gradsharding._coordinator.rounds.collection.memory import reading_room
+from gradsharding._coordinator.rounds.collection.memory.tensor_limit import (
+    check_tensor_count,
+    counted,
+)
 from gradsharding.formats import HEADER_LIMIT, safetensors
 from gradsharding.formats.checkpoint import parse_index
 from gradsharding.formats.metadata.encoding import EncodedTensor, describe
 from gradsharding.formats.metadata.patch import PATCH
 from gradsharding.formats.model_config import meaning_with_order
-from gradsharding.planning.inputs.layout import TensorLayout
-from gradsharding.rounds.collection import header_worker
-from gradsharding.rounds.collection.collect import Collector, UpdateRules
-from gradsharding.rounds.collection.expected_model import ExpectedModel
-from gradsharding.rounds.collection.memory import reading_room
-from gradsharding.rounds.collection.memory.tensor_limit import check_tensor_count, counted
 
 SPARE_MIB = 512 - 227
 """The chart's limit, less the peak of 300 series in the benchmarks."""

@@ -14,9 +14,9 @@ from support.round_kit import (
     upload,
 )
 
-from gradsharding.rounds.collection.collect import Collector, select
-from gradsharding.rounds.collection.propose import SURPLUS, SURPLUS_ROTATING, propose
-from gradsharding.rounds.state.step import Calls, RoundPhase
+from gradsharding._coordinator.rounds.collection.collect import Collector, select
+from gradsharding._coordinator.rounds.collection.propose import SURPLUS, SURPLUS_ROTATING, propose
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase
 
 ROTATING = {"updates_maxCount": 2, "updates_selection": "Rotating"}
 

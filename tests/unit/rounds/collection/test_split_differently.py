@@ -13,14 +13,14 @@ from safetensors.numpy import save
 from support.round_kit import PREFIX, assert_mean, make_round, run, spec
 from support.sweeps import soak
 
+from gradsharding._coordinator.rounds.collection import header_worker
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.headers import Headers, NoRoomError
+from gradsharding._coordinator.rounds.collection.memory.reading_room import ReadingRoom
+from gradsharding._coordinator.rounds.collection.update_reader import parse_directly
+from gradsharding._tools.verification.verify import verify
 from gradsharding.formats import safetensors
 from gradsharding.formats.names import INDEX_NAME
-from gradsharding.rounds.collection import header_worker
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.headers import Headers, NoRoomError
-from gradsharding.rounds.collection.memory.reading_room import ReadingRoom
-from gradsharding.rounds.collection.update_reader import parse_directly
-from gradsharding.verification.verify import verify
 
 COUNT = 1000
 KINDS = [(f"layer.{number}", "F32", (1 + number % 3,)) for number in range(COUNT)]

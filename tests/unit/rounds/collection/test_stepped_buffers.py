@@ -6,9 +6,9 @@ from safetensors.numpy import save
 from support.role_models import BASE, NOISE, aggregate, changes
 from support.round_kit import OUTPUT, PREFIX, SMALL, output_tensors, spec
 
+from gradsharding._coordinator.rounds.state.warnings import warnings_in
+from gradsharding._tools.plans.preview import preview
 from gradsharding.formats.metadata.buffers import BUFFERS
-from gradsharding.rounds.state.warnings import warnings_in
-from gradsharding.sdk.inspection.preview import preview
 
 NAMES = ("fc.weight", "fc.gain", "norm._var", "bn.running_var")
 MARK = '["*._var","*.running_var"]'

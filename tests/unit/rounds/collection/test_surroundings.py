@@ -10,14 +10,14 @@ from support.adapters import ADAPTER, LORA, diffusers_metadata, kohya_adapter, s
 from support.role_models import BASE, NOISE, aggregate, changes
 from support.round_kit import OUTPUT, PREFIX, SMALL, checkpoint, spec
 
-from gradsharding.client.sources.model_folder import config_metadata
+from gradsharding._coordinator.planning.inputs.layout import OVERSIZED_CONFIG
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._coordinator.rounds.state.warnings import warnings_in
+from gradsharding._site.transport.sources.model_folder import config_metadata
+from gradsharding._tools.verification.verify import verify
 from gradsharding.formats.metadata.num_examples import read_num_examples
-from gradsharding.planning.inputs.layout import OVERSIZED_CONFIG
-from gradsharding.planning.plan import Plan
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.propose import propose
-from gradsharding.rounds.state.warnings import warnings_in
-from gradsharding.verification.verify import verify
 
 TWO = {"updates_minCount": 2, "updates_maxCount": 2}
 AFTER_MODEL = TWO | {"updates_model": {"key": BASE}}

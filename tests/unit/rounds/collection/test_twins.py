@@ -7,10 +7,10 @@ from support.processes import MIN_PART, Crash, Process
 from support.round_kit import OUTPUT, Clock, document, keys_under, make_round, run
 from support.server_step_rounds import STATE, asked, fill
 
-from gradsharding.rounds.state.outcome import Decision, Verdict
-from gradsharding.rounds.state.step import Intent
-from gradsharding.store import Completion
-from gradsharding.verification.verify import verify
+from gradsharding._coordinator.rounds.state.outcome import Decision, Verdict
+from gradsharding._coordinator.rounds.state.step import Intent
+from gradsharding._shared.store import Completion
+from gradsharding._tools.verification.verify import verify
 
 MOMENTUM, VARIANCE = (f"{STATE}{name}.safetensors" for name in ("momentum", "variance"))
 

@@ -7,8 +7,8 @@ import pytest
 from support.inline_platform import InlinePlatform
 from support.round_kit import OUTPUT, PREFIX, make_round, run, spec, tensors, upload
 
+from gradsharding._coordinator.rounds.results import unusable_updates
 from gradsharding.api.pointer import MAX_UNUSABLE
-from gradsharding.rounds.results import unusable_updates
 
 KEY = PREFIX + "1.safetensors"
 

@@ -6,10 +6,10 @@ from datetime import timedelta
 import pytest
 from support.update_files import update
 
+from gradsharding._coordinator.planning.inputs.participant import Participant, UpdateObject
+from gradsharding._coordinator.rounds.collection.update_reader import UpdateReader, clip
 from gradsharding.errors import ObjectGone, UpdateError
 from gradsharding.formats import FRONT_BYTES, safetensors
-from gradsharding.planning.inputs.participant import Participant, UpdateObject
-from gradsharding.rounds.collection.update_reader import UpdateReader, clip
 from gradsharding_reducer.task import Extent
 
 EXTENTS = (Extent(0, 4, 0, 2), Extent(4, 4, 1, 0), Extent(8, 2, 0, 6))

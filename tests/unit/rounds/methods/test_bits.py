@@ -13,9 +13,9 @@ from support.round_kit import OUTPUT, PREFIX, make_round, run, spec
 from support.sweeps import examples
 from support.tensor_bytes import safetensors_bytes, values
 
-from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.platforms.base import FunctionFailed, TimedOut
+from gradsharding._coordinator.planning.sizing.memory import Sizing
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.platforms.base import FunctionFailed, TimedOut
 from gradsharding_reducer.task import DTYPES
 
 

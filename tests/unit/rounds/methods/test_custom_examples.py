@@ -10,7 +10,7 @@ from support.encoded_updates import DELTAS, encoded_update
 from support.inline_platform import InlinePlatform
 from support.round_kit import PREFIX, Clock, make_round, output_tensors, run
 
-from gradsharding.custom_methods.method_file import declare
+from gradsharding._tools.custom_methods.method_file import declare
 from gradsharding_reducer.custom.declaration import FILE_VARIABLE
 
 

@@ -34,10 +34,10 @@ from support.round_kit import (
     run,
 )
 
-from gradsharding.custom_methods.method_file import declare
+from gradsharding._coordinator.platforms.base import OutOfMemory
+from gradsharding._tools.custom_methods.method_file import declare
 from gradsharding.errors import ResourceError
-from gradsharding.platforms.base import OutOfMemory
-from gradsharding.reason import Reason
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.custom.declaration import FILE_VARIABLE, CustomFunction
 
 SHARES = np.arange(1, 6) / 15

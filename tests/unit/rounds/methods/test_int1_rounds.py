@@ -21,10 +21,10 @@ from support.round_kit import (
     run,
 )
 
+from gradsharding._coordinator.series.history import next_spec
+from gradsharding._tools.custom_methods.method_file import declare
 from gradsharding.api.restarts import Restart, Restarts
 from gradsharding.api.series import parse_series
-from gradsharding.custom_methods.method_file import declare
-from gradsharding.series.history import next_spec
 from gradsharding_reducer.custom.declaration import FILE_VARIABLE
 from gradsharding_reducer.quantization import dequantize, quantize
 

@@ -7,12 +7,12 @@ import pytest
 from support.role_models import BASE, NOISE, SECRET, aggregate, changes, model
 from support.round_kit import OUTPUT, SMALL, make_round, output_tensors, run, spec, upload
 
-from gradsharding.planning.plan import Plan
-from gradsharding.rounds.collection.base_model import read_base_inputs
-from gradsharding.rounds.collection.collect import Collector
-from gradsharding.rounds.collection.propose import propose
-from gradsharding.rounds.state.keys import Keys
-from gradsharding.verification.verify import verify
+from gradsharding._coordinator.planning.plan import Plan
+from gradsharding._coordinator.rounds.collection.base_model import read_base_inputs
+from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._coordinator.rounds.state.keys import Keys
+from gradsharding._tools.verification.verify import verify
 
 START = {"classes": np.array([5, 0]), "seen": np.array([True, False])}
 

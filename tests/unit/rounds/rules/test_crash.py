@@ -9,7 +9,7 @@ from support.processes import MIN_PART, Process
 from support.round_kit import OUTPUT, assert_mean, document, keys_under, spec, tensors, upload
 from support.sweeps import sampled, soak
 
-from gradsharding.rounds.state.output import read_output
+from gradsharding._coordinator.rounds.state.output import read_output
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -16,7 +16,7 @@ from support.round_kit import (
     upload,
 )
 
-from gradsharding.rounds.state.output import expect_output
+from gradsharding._coordinator.rounds.state.output import expect_output
 
 SHARDS = 3
 

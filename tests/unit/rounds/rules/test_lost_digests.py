@@ -7,11 +7,11 @@ from support import clipped_rounds, patch_kit, split_rounds
 from support.lost_records import faulty, out_of_time, record_body
 from support.round_kit import OUTPUT, Clock, document, keys_under, make_round, run, spec
 
-from gradsharding.execution.task_builder import TaskBuilder
-from gradsharding.planning.sizing.memory import Sizing
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Calls
+from gradsharding._coordinator.execution.task_builder import TaskBuilder
+from gradsharding._coordinator.planning.sizing.memory import Sizing
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
 from gradsharding_reducer.reduce import reduce
 

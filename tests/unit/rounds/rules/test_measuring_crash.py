@@ -15,8 +15,8 @@ from support.round_kit import OUTPUT, document, keys_under, run, spec, upload
 from support.server_step_rounds import assert_nothing
 from support.sweeps import sampled, soak
 
-from gradsharding.rounds.state.step import Intent
-from gradsharding.verification.verify import verify
+from gradsharding._coordinator.rounds.state.step import Intent
+from gradsharding._tools.verification.verify import verify
 
 pytestmark = pytest.mark.timeout(300)
 

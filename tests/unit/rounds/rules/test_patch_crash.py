@@ -20,7 +20,7 @@ from support.processes import MIN_PART, Process
 from support.round_kit import OUTPUT, PREFIX, document, keys_under, run
 from support.sweeps import soak
 
-from gradsharding.rounds.state.step import Intent
+from gradsharding._coordinator.rounds.state.step import Intent
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -21,12 +21,12 @@ from support.round_kit import (
     upload,
 )
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.platforms.base import StoreFailed
+from gradsharding._coordinator.rounds.state.step import Calls, Intent, RoundPhase
+from gradsharding._shared.store.stuck_uploads import PATIENCE_SECONDS
 from gradsharding.errors import StoreUnreachable
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.platforms.base import StoreFailed
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Calls, Intent, RoundPhase
-from gradsharding.store.stuck_uploads import PATIENCE_SECONDS
+from gradsharding.errors.reason import Reason
 
 UPDATES = [(tensors(seed), 10) for seed in range(2)]
 

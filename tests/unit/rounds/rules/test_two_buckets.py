@@ -4,11 +4,11 @@ import pytest
 from support.memory_store import MemoryStore
 from support.round_kit import PREFIX, spec, tensors, upload
 
-from gradsharding.execution.dispatcher import Calls
-from gradsharding.planning.sizing.tuning import Tuning
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.rounds.state.step import RoundPhase
+from gradsharding._coordinator.execution.dispatcher import Calls
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.state.step import RoundPhase
 
 
 @pytest.mark.parametrize("metadata", [0, 120])

@@ -4,10 +4,10 @@ import pytest
 from support.secure_kit import make_roster
 from support.secure_rounds import DEADLINE, Coordinator, Sites, secure_spec
 
+from gradsharding._coordinator.rounds.state.step import Calls, GivenUp, Intent
+from gradsharding._shared.secure.phases import Phase
 from gradsharding.errors import RoundFailed
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.step import Calls, GivenUp, Intent
-from gradsharding.secure.phases import Phase
+from gradsharding.errors.reason import Reason
 
 
 @pytest.mark.parametrize("is_recreated", [False, True])

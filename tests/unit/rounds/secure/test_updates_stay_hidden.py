@@ -13,9 +13,9 @@ from support.round_kit import PREFIX
 from support.secure_kit import CONTEXT, make_roster
 from support.secure_rounds import Coordinator, Sites, secure_spec
 
-from gradsharding.secure import shamir
-from gradsharding.secure.phases import Phase, message_key, published_key
-from gradsharding.secure.transcript import Transcript
+from gradsharding._shared.secure import shamir
+from gradsharding._shared.secure.phases import Phase, message_key, published_key
+from gradsharding._shared.secure.transcript import Transcript
 
 ROSTER = make_roster(7, threshold=4)
 LATE, SILENT, OTHER = ROSTER.names[1::2]

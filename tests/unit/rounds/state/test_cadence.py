@@ -3,12 +3,18 @@
 import pytest
 from support.round_kit import PREFIX, make_round, spec, tensors, upload
 
+from gradsharding._coordinator.execution.dispatcher import Calls
+from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.state.step import RoundPhase
+from gradsharding._coordinator.rounds.state.timing import (
+    Cadence,
+    ListingCadence,
+    SpinGuard,
+    Timing,
+    next_pause,
+)
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.execution.dispatcher import Calls
-from gradsharding.rounds.options import RoundOptions
-from gradsharding.rounds.reconcile import Round
-from gradsharding.rounds.state.step import RoundPhase
-from gradsharding.rounds.state.timing import Cadence, ListingCadence, SpinGuard, Timing, next_pause
 
 
 def test_backoff_grows_and_resets_on_change():

@@ -5,11 +5,11 @@ from support.round_kit import OUTPUT, Clock, keys_under, make_round, run, tensor
 from support.secure_kit import make_roster
 from support.secure_rounds import DEADLINE, Coordinator, Sites, secure_spec
 
+from gradsharding._coordinator.rounds.state.keys import Keys
+from gradsharding._coordinator.rounds.state.step import Calls, Intent, RoundPhase
+from gradsharding._shared.secure.phases import Phase
 from gradsharding.errors import StoreUnreachable
-from gradsharding.reason import Reason
-from gradsharding.rounds.state.keys import Keys
-from gradsharding.rounds.state.step import Calls, Intent, RoundPhase
-from gradsharding.secure.phases import Phase
+from gradsharding.errors.reason import Reason
 
 SECONDS = 60
 KEY = Keys(OUTPUT, "uid-1").deadline

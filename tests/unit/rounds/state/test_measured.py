@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gradsharding.rounds.state.measured import Measured
-from gradsharding.rounds.state.progress import COUNTED
+from gradsharding._coordinator.rounds.state.measured import Measured
+from gradsharding._coordinator.rounds.state.progress import COUNTED
 from gradsharding_reducer.findings import BadKind, BadValue
 from gradsharding_reducer.methods.measurements import MEASUREMENTS
 from gradsharding_reducer.task import Outcome, PartResult, ReduceResult

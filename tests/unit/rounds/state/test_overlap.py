@@ -6,8 +6,7 @@ import pytest
 from support.inline_platform import InlinePlatform
 from support.round_kit import AT_ONCE, OUTPUT, make_round, run, spec, tensors, upload
 
-from gradsharding.api.members import Member
-from gradsharding.planning.estimates.cost import (
+from gradsharding._coordinator.planning.estimates.cost import (
     BEFORE,
     CLIENT,
     MEASURING,
@@ -20,9 +19,10 @@ from gradsharding.planning.estimates.cost import (
     Requests,
     total,
 )
-from gradsharding.rounds.state.overlap import MAX_AT_ONCE, read_each
-from gradsharding.rounds.state.step import Calls
-from gradsharding.rounds.state.timing import Timing
+from gradsharding._coordinator.rounds.state.overlap import MAX_AT_ONCE, read_each
+from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding.api.members import Member
 
 PATIENCE = 20
 """Seconds after which a request that should have been concurrent counts as missing."""

@@ -8,11 +8,11 @@ import pytest
 from support.inline_platform import InlinePlatform
 from support.round_kit import PREFIX, Clock, make_round, spec, tensors, upload
 
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.rounds.state.step import Calls, RoundPhase
+from gradsharding._coordinator.rounds.state.timing import ListingCadence, Timing
 from gradsharding.api.members import Member
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.execution.driver import RoundDriver
-from gradsharding.rounds.state.step import Calls, RoundPhase
-from gradsharding.rounds.state.timing import ListingCadence, Timing
 
 HOUR = 3600
 SERIES = Timing().in_series()

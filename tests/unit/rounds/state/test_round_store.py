@@ -4,9 +4,9 @@ import pytest
 from support.memory_store import MemoryStore
 from support.round_kit import OUTPUT
 
-from gradsharding.rounds.state.keys import Keys
-from gradsharding.rounds.state.outcome import Decision, Verdict
-from gradsharding.rounds.state.round_store import RoundStore
+from gradsharding._coordinator.rounds.state.keys import Keys
+from gradsharding._coordinator.rounds.state.outcome import Decision, Verdict
+from gradsharding._coordinator.rounds.state.round_store import RoundStore
 
 FAILED = Decision(Verdict.FAILED, 1, ())
 

@@ -7,9 +7,9 @@ from support.role_models import BASE, CLIPPING, NOISE, aggregate, changes, fill
 from support.round_kit import PREFIX, SMALL, spec
 from support.server_step_rounds import put
 
+from gradsharding._coordinator.rounds.state.warnings import merged, warnings_in
+from gradsharding._tools.plans.preview import preview
 from gradsharding.errors import ModelWarning
-from gradsharding.rounds.state.warnings import merged, warnings_in
-from gradsharding.sdk.inspection.preview import preview
 
 STATISTICS = ["*.running_mean", "*.running_var"]
 

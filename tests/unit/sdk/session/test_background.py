@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from gradsharding.sdk.session.background import BackgroundLoop
+from gradsharding._tools.session.background import BackgroundLoop
 
 
 def run_until_stopped(callback, cleaned):

@@ -8,8 +8,8 @@ from crd.manifests import keyed
 from support.member_series import UPDATES, members, with_members
 from support.series_kit import series
 
+from gradsharding._tools.session.series_file import SETTLE_SECONDS, SeriesFile
 from gradsharding.api.series import parse_series
-from gradsharding.sdk.session.series_file import SETTLE_SECONDS, SeriesFile
 
 
 class Editor:

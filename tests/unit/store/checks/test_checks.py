@@ -13,11 +13,11 @@ from support.aliased_uploads import AliasesUploads
 from support.fake_minio import EXTRACTION, TRAILER, as_minio
 from support.memory_store import MemoryBucket, MemoryStore
 
+from gradsharding._shared.store import Completion
+from gradsharding._shared.store.checks import FACTS, Bench, Result, examine
+from gradsharding._shared.store.preflight import WRITERS
+from gradsharding._shared.store.wire.retry import RetryPolicy
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.store import Completion
-from gradsharding.store.checks import FACTS, Bench, Result, examine
-from gradsharding.store.preflight import WRITERS
-from gradsharding.store.wire.retry import RetryPolicy
 
 
 class ReadsWhatWasBefore(MemoryBucket):

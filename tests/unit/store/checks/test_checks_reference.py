@@ -3,7 +3,7 @@
 import runpy
 from pathlib import Path
 
-from gradsharding.store.checks import FACTS
+from gradsharding._shared.store.checks import FACTS
 
 SCRIPT = Path(__file__).parents[4] / "scripts/store_checks_reference.py"
 

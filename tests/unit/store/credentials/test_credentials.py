@@ -12,8 +12,7 @@ import pytest
 import urllib3
 from support.aws_identity import clear_aws_environment
 
-from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.store.credentials import (
+from gradsharding._shared.store.credentials import (
     Credentials,
     RefreshingProvider,
     ambient,
@@ -21,6 +20,7 @@ from gradsharding.store.credentials import (
     resolve_endpoint,
     static,
 )
+from gradsharding.errors import StoreRefused, StoreUnreachable
 
 
 @pytest.fixture(autouse=True)
@@ -129,7 +129,7 @@ def test_unresponsive_credential_service_times_out(monkeypatch, tmp_path):
 
 
 def test_import_loads_only_the_standard_library():
-    program = "import sys, gradsharding.store.credentials; print(*sys.modules)"
+    program = "import sys, gradsharding._shared.store.credentials; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert not {"botocore", "minio", "urllib3", "numpy"} & set(loaded)
 

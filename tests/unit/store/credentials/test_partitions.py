@@ -4,9 +4,9 @@ import pytest
 from botocore.loaders import Loader
 from support.aws_identity import clear_aws_environment
 
-from gradsharding.store.credentials import aws_roles
-from gradsharding.store.credentials.aws_config import Profile
-from gradsharding.store.endpoint import aws_endpoint, in_region, is_aws
+from gradsharding._shared.store.credentials import aws_roles
+from gradsharding._shared.store.credentials.aws_config import Profile
+from gradsharding._shared.store.endpoint import aws_endpoint, in_region, is_aws
 
 
 @pytest.mark.parametrize("region", ["eu-west-1", "us-gov-west-1", "cn-north-1", "eusc-de-east-1"])

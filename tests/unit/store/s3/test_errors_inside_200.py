@@ -6,12 +6,12 @@ from itertools import chain, repeat
 import pytest
 from support.scripted_server import Reply, refusal, serving
 
-from gradsharding.client.connection.operations import MAY_REPEAT_COMPLETE
+from gradsharding._shared.store import Completion
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.wire.retry import RetryPolicy
+from gradsharding._site.transport.connection.operations import MAY_REPEAT_COMPLETE
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.store import Completion
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.wire.retry import RetryPolicy
 
 MINIO_CODES = [
     "SlowDownWrite",

@@ -15,14 +15,14 @@ import pytest
 import urllib3
 from support.servers import HttpServer
 
+from gradsharding._shared.store import Completion
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.stuck_uploads import is_stuck
+from gradsharding._shared.store.wire import tls
+from gradsharding._shared.store.wire.connections import clock_offset
+from gradsharding._shared.store.wire.retry import RetryPolicy
 from gradsharding.errors import ObjectGone, StoreRefused, StoreUnreachable
-from gradsharding.store import Completion
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.stuck_uploads import is_stuck
-from gradsharding.store.wire import tls
-from gradsharding.store.wire.connections import clock_offset
-from gradsharding.store.wire.retry import RetryPolicy
 
 HANG_UP = None
 DAY = timedelta(days=1)

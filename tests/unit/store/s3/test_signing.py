@@ -7,8 +7,8 @@ from minio import Minio
 from minio.credentials import Credentials as MinioCredentials
 from minio.signer import sign_v4_s3
 
-from gradsharding.store.credentials import Credentials
-from gradsharding.store.s3.signing import UnsignedRequest, authorize, presign
+from gradsharding._shared.store.credentials import Credentials
+from gradsharding._shared.store.s3.signing import UnsignedRequest, authorize, presign
 
 NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
 

@@ -12,13 +12,13 @@ from support.gateway_responses import (
 )
 from support.scripted_server import Reply, serving
 
+from gradsharding._shared.store import Completion
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.wire.retry import RetryPolicy
+from gradsharding._site.transport.connection import operations
 from gradsharding.client import Store
-from gradsharding.client.connection import operations
 from gradsharding.errors import StoreUnreachable
-from gradsharding.store import Completion
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.wire.retry import RetryPolicy
 
 QUICK = RetryPolicy(tries=2, pause=0.001)
 FOUND = Reply(200, b"x", {"ETag": '"e"', "Last-Modified": "Mon, 21 Dec 2026 14:00:00 GMT"})

@@ -5,8 +5,8 @@ from pathlib import Path
 import certifi
 import pytest
 
+from gradsharding._shared.store.wire.tls import context_from_file
 from gradsharding.errors import StoreRefused
-from gradsharding.store.wire.tls import context_from_file
 
 
 def test_ca_file_is_parsed_again_only_after_a_change(tmp_path):

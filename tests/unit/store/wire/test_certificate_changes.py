@@ -11,17 +11,22 @@ from support.authority import Authority
 from support.round_kit import manifest
 from support.scripted_server import Reply, serving
 
+from gradsharding._coordinator.execution.functions import function_spec
+from gradsharding._shared.documents.site_failure import (
+    FAILURE_VARIABLE,
+    Cause,
+    read_failure,
+    record_error,
+)
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._tools.session.connections import following_certificates, open_buckets
+from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.spec import parse_round
 from gradsharding.client import RetryPolicy, Store
-from gradsharding.documents.site_failure import FAILURE_VARIABLE, Cause, read_failure, record_error
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable
-from gradsharding.execution.functions import function_spec
+from gradsharding.errors.reason import Reason
 from gradsharding.kube.runtime.reasons import blocking_reason
-from gradsharding.reason import Reason
-from gradsharding.sdk.session.connections import following_certificates, open_buckets
-from gradsharding.sdk.session.runtime import Runtime
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import StoreFailure
 from gradsharding_reducer.network import s3_client

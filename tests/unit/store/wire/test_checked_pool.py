@@ -5,10 +5,10 @@ from support.forward_proxy import CERTIFICATE, HOST, forward_proxy
 from support.rebinding import Resolver, isolated_network
 from support.scripted_server import Reply, serving
 
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.wire.retry import RetryPolicy
 from gradsharding.errors import StoreError, StoreRefused, StoreUnreachable
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.wire.retry import RetryPolicy
 
 
 class ForbiddenError(StoreError):

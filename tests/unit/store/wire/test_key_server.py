@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 from support.scripted_server import Reply, refusal, serving
 
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding.client import RetryPolicy
 from gradsharding.errors import StoreUnreachable
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import StoreFailure
 from gradsharding_reducer.network import s3_client

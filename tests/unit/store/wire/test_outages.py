@@ -7,12 +7,12 @@ import pytest
 from support.scripted_server import Reply, serving
 from support.thread_check import stop_idle_monitors
 
+from gradsharding._shared.store.wire import outages
+from gradsharding._shared.store.wire.connections import Connections, NoResponse
+from gradsharding._shared.store.wire.outages import QUIET_SECONDS, Reachability, probe
+from gradsharding._shared.store.wire.requests import Request, Sender
+from gradsharding._shared.store.wire.retry import COORDINATOR_POLICY, RetryPolicy
 from gradsharding.cli.ui.outages import showing_outages
-from gradsharding.store.wire import outages
-from gradsharding.store.wire.connections import Connections, NoResponse
-from gradsharding.store.wire.outages import QUIET_SECONDS, Reachability, probe
-from gradsharding.store.wire.requests import Request, Sender
-from gradsharding.store.wire.retry import COORDINATOR_POLICY, RetryPolicy
 
 ORIGIN = "http://store.test:9000"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsharding.store.wire.response import Response
+from gradsharding._shared.store.wire.response import Response
 
 
 @pytest.mark.parametrize(

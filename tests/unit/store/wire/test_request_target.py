@@ -5,7 +5,7 @@ import ssl
 import pytest
 from support.scripted_server import Reply, serving
 
-from gradsharding.store.wire.connections import Connections
+from gradsharding._shared.store.wire.connections import Connections
 
 
 @pytest.mark.parametrize(

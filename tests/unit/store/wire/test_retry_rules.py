@@ -15,12 +15,12 @@ from support.gateway_responses import (
 )
 from support.scripted_server import Reply, refusal, serving
 
+from gradsharding._shared.store.credentials import static
+from gradsharding._shared.store.s3.s3_bucket import S3Bucket
+from gradsharding._shared.store.wire.retry import RetryPolicy
+from gradsharding._site.transport.connection import operations
 from gradsharding.client import Store
-from gradsharding.client.connection import operations
 from gradsharding.errors import StoreRefused
-from gradsharding.store.credentials import static
-from gradsharding.store.s3.s3_bucket import S3Bucket
-from gradsharding.store.wire.retry import RetryPolicy
 from gradsharding_reducer.invocation.cancellation import Cancellation
 from gradsharding_reducer.invocation.failures import ReducerFailure, Refused
 from gradsharding_reducer.network import s3_client

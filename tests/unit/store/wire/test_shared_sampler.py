@@ -5,7 +5,7 @@ import ssl
 import threading
 from contextlib import ExitStack
 
-from gradsharding.store.wire.connections import Connections
+from gradsharding._shared.store.wire.connections import Connections
 from gradsharding_reducer.network.watchdog import THREAD_NAME
 
 

@@ -12,9 +12,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from support.scripted_server import Reply, serving
 
+from gradsharding._shared.store.wire.tls import context_from_file, context_from_pem
 from gradsharding.client import RetryPolicy, Store
 from gradsharding.errors import StoreRefused, StoreUnreachable
-from gradsharding.store.wire.tls import context_from_file, context_from_pem
 from gradsharding_reducer.network.allowed_origins import (
     CA_PEM_VARIABLE,
     ORIGINS_VARIABLE,

@@ -4,15 +4,15 @@ import hashlib
 from contextlib import suppress
 from pathlib import Path
 
-from gradsharding.client.connection.access import Access
-from gradsharding.client.objects.options import DownloadOptions
-from gradsharding.client.objects.receiving import PartialDownload, source_of
-from gradsharding.client.series.access.url_file import file_version
-from gradsharding.client.series.user_folder import user_state_folder
+from gradsharding._site.federation.access.url_file import file_version
+from gradsharding._site.federation.user_folder import user_state_folder
+from gradsharding._site.model_files.locating import read_header
+from gradsharding._site.transport.connection.access import Access
+from gradsharding._site.transport.objects.options import DownloadOptions
+from gradsharding._site.transport.objects.receiving import PartialDownload, source_of
 from gradsharding.errors import UpdateError
 from gradsharding.formats import format_of
 from gradsharding.formats.metadata.num_examples import OUTPUT_NUM_EXAMPLES
-from gradsharding.model_files.locating import read_header
 
 
 def may_replace(file: Path, store: Access, key: str) -> bool:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gradsharding._tools.session.store_options import StoreOptions
 from gradsharding.cli import flower_options
 from gradsharding.cli.commands.client.locations import connect, open_url_file
 from gradsharding.cli.exits import DONE, FAILED
@@ -29,10 +30,9 @@ from gradsharding.cli.options import (
 from gradsharding.cli.ui.outages import showing_site_log
 from gradsharding.cli.ui.terminal import print_error, print_message
 from gradsharding.errors import ModelWarning
-from gradsharding.sdk.session.store_options import StoreOptions
 
 if TYPE_CHECKING:
-    from gradsharding.joining.loop import JoinLoop
+    from gradsharding._site.joining.loop import JoinLoop
 
 EPILOG = """[bold]Environment of the trainer[/bold]
 
@@ -228,7 +228,7 @@ def join(
     node_config: flower_options.NodeConfig = None,
 ) -> int:
     """Join a series: in each round, download the model, run a trainer and upload its update."""
-    from gradsharding.documents.site_failure import recording_errors
+    from gradsharding._shared.documents.site_failure import recording_errors
 
     with (
         recording_errors(),
@@ -237,6 +237,12 @@ def join(
         showing_site_log(verbose),
         ExitStack() as stack,
     ):
+        from gradsharding._site.joining.loop import JoinLoop
+        from gradsharding._site.joining.options import JoinOptions
+        from gradsharding._site.joining.preflight import Preflight
+        from gradsharding._site.joining.workspace import STATE, Workspace
+        from gradsharding._site.transport.connection.waiting import JOIN_POLL_SECONDS
+        from gradsharding._site.transport.objects.file_names import file_name_problem
         from gradsharding.cli.commands.client.site_display import SiteDisplay
         from gradsharding.cli.commands.client.trainers import (
             choose_scorer,
@@ -245,12 +251,6 @@ def join(
             setup_errors,
         )
         from gradsharding.client import Federation, Invitation
-        from gradsharding.client.connection.waiting import JOIN_POLL_SECONDS
-        from gradsharding.client.objects.file_names import file_name_problem
-        from gradsharding.joining.loop import JoinLoop
-        from gradsharding.joining.options import JoinOptions
-        from gradsharding.joining.preflight import Preflight
-        from gradsharding.joining.workspace import STATE, Workspace
 
         stack.enter_context(setup_errors())
         warnings.simplefilter("ignore", ModelWarning)  # printed after the upload
@@ -361,9 +361,9 @@ def join(
 
 
 def _run(loop: "JoinLoop") -> int:
+    from gradsharding._site.joining.errors import TrainerFailed
     from gradsharding.api.pointer import SeriesState
     from gradsharding.cli.commands.client.site_display import show_cause
-    from gradsharding.joining.errors import TrainerFailed
 
     try:
         state = loop.run()

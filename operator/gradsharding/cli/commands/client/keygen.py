@@ -25,7 +25,7 @@ def keygen(
     as_json: Json = False,
 ) -> int:
     """Create a site's private key for secure aggregation, and print its public key."""
-    from gradsharding.client.secure.identity_file import create_identity
+    from gradsharding._site.federation.secure.identity_file import create_identity
 
     if not output.parent.is_dir():
         raise typer.BadParameter(f"cannot write {output}: {output.parent} is not a directory.")

@@ -15,17 +15,17 @@ if TYPE_CHECKING:
     from contextlib import ExitStack
     from pathlib import Path
 
+    from gradsharding._site.transport.connection.access import Access
+    from gradsharding._site.transport.upload import Check
+    from gradsharding._tools.session.store_options import StoreOptions
     from gradsharding.api.pointer import Pointer
     from gradsharding.client import Federation, Invitation, UrlSet
-    from gradsharding.client.connection.access import Access
-    from gradsharding.client.upload import Check
-    from gradsharding.sdk.session.store_options import StoreOptions
 
 
 def open_url_file(file: Path, options: StoreOptions) -> UrlSet | Invitation:
     """Read the file of ``--urls``. Raises BadParameter and ResourceError."""
+    from gradsharding._shared.documents.invitation import read_urls
     from gradsharding.client import UrlSet
-    from gradsharding.documents.invitation import read_urls
 
     if options.endpoint or options.region or options.profile:
         raise typer.BadParameter(
@@ -60,9 +60,9 @@ def resolve_update(
 
     Raises BadParameter and ResourceError, and for an invitation MemberRemoved and StoreError.
     """
+    from gradsharding._site.federation.access.pin_record import PinRecord
+    from gradsharding._site.federation.series_check import check_for_pointer, check_for_series
     from gradsharding.client import Invitation, UrlAccess
-    from gradsharding.client.series.access.pin_record import PinRecord
-    from gradsharding.client.series.series_check import check_for_pointer, check_for_series
 
     if target is not None:
         raise typer.BadParameter("--urls already specifies the destination. Omit s3://BUCKET/KEY.")
@@ -127,7 +127,7 @@ def _update_key(federation: Federation, pointer: Pointer, number: int | None) ->
 
 def resolve_best(federation: Federation) -> tuple[Access, str, list[str]]:
     """Find the best model of a series, and its config files. Raises as ``resolve_model`` does."""
-    from gradsharding.client.series.loop.downloads import best_model
+    from gradsharding._site.federation.loop.downloads import best_model
 
     model, config = best_model(federation.poll())
     return federation.access.other(model.bucket), model.key, list(config)
@@ -135,8 +135,8 @@ def resolve_best(federation: Federation) -> tuple[Access, str, list[str]]:
 
 def resolve_final(federation: Federation) -> tuple[Access, str, list[str]]:
     """Find the final model of a series, and its config files. Raises as ``resolve_model`` does."""
+    from gradsharding._site.federation.going_back import offers_discarded_model
     from gradsharding.api.pointer import SeriesState
-    from gradsharding.client.series.going_back import offers_discarded_model
 
     pointer = federation.poll()
     if pointer is None:
@@ -178,8 +178,8 @@ def resolve_model(
 
     Raises BadParameter, ResourceError, MemberRemoved, ObjectGone and StoreError.
     """
+    from gradsharding._site.federation.going_back import offers_discarded_model
     from gradsharding.client import UrlAccess, UrlSet
-    from gradsharding.client.series.going_back import offers_discarded_model
 
     urls = open_url_file(file, options)
     config = [config_url.name for config_url in urls.config] if isinstance(urls, UrlSet) else None
@@ -207,7 +207,7 @@ def resolve_model(
 
 def _await_model(federation: Federation, seconds: float) -> Pointer | None:
     """Return the first pointer that has a model or has ended, or else the one after the wait."""
-    from gradsharding.client.connection.waiting import (
+    from gradsharding._site.transport.connection.waiting import (
         POLL_SECONDS,
         Pause,
         PollSchedule,

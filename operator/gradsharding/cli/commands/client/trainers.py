@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from gradsharding._site.joining.command.trainer import CommandScorer, CommandTrainer
+from gradsharding._site.joining.errors import SetupError
+from gradsharding._site.joining.functions import FunctionScorer, FunctionTrainer
+from gradsharding._site.joining.loading import load_function
+from gradsharding._site.joining.trainer import Scorer, Trainer
 from gradsharding.cli.commands.client.site_display import show_cause
 from gradsharding.cli.options import command_arguments
-from gradsharding.joining.command.trainer import CommandScorer, CommandTrainer
-from gradsharding.joining.errors import SetupError
-from gradsharding.joining.functions import FunctionScorer, FunctionTrainer
-from gradsharding.joining.loading import load_function
-from gradsharding.joining.trainer import Scorer, Trainer
 
 if TYPE_CHECKING:
-    from gradsharding.flower_apps.project import FlowerApp
-    from gradsharding.flower_apps.site import FlowerSite
+    from gradsharding._site.flower_apps.project import FlowerApp
+    from gradsharding._site.flower_apps.site import FlowerSite
 
 
 def choose_trainer(command: str | None, function: str | None, client: str) -> Trainer | None:
@@ -45,8 +45,8 @@ def choose_scorer(command: str | None, function: str | None, client: str) -> Sco
 
 def flower_site(app: "FlowerApp", client: str) -> "FlowerSite":
     """Import Flower and the app of ``--flower``. Raises SetupError."""
-    from gradsharding.flower_apps.own_seeds import OwnSeeds, is_guessable
-    from gradsharding.flower_apps.site import FlowerSite
+    from gradsharding._site.flower_apps.own_seeds import OwnSeeds, is_guessable
+    from gradsharding._site.flower_apps.site import FlowerSite
 
     seeds = OwnSeeds()
     with seeds.importing(is_guessable):

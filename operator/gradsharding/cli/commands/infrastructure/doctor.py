@@ -55,8 +55,8 @@ def doctor(
         handle_interrupts(),
         wiring.runtime(profile, endpoint, region, addressing_style) as runtime,
     ):
+        from gradsharding._tools.setup.checks import execute_checks
         from gradsharding.cli.ui.findings import findings_json, show, summary_line
-        from gradsharding.sdk.checks import execute_checks
 
         on_finding = (lambda _finding: None) if as_json else show
         checked, findings = execute_checks(target, runtime, bucket, on_finding)

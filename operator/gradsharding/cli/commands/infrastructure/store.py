@@ -47,7 +47,7 @@ def store(
 ) -> int:
     """Run a local S3 server (SeaweedFS) and print its endpoint and credentials once it is ready."""
     with handle_interrupts():
-        from gradsharding.store.embedded import EmbeddedStore
+        from gradsharding._shared.store.embedded import EmbeddedStore
 
         print_message(f"starting an S3 server on {directory}")
         with EmbeddedStore.start(directory, port, durable=True) as server:

@@ -1,0 +1,58 @@
+"""Keep a round's invocations within the concurrency that Lambda grants it.
+
+A new account may run only ten functions at once. With backoff alone, the surplus shards would be
+throttled repeatedly, each time at the price of a listing, and would sleep while capacity is free.
+"""
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from gradsharding._coordinator.platforms.base import Throttled
+from gradsharding._coordinator.platforms.slots import Slots
+
+LIMIT_SECONDS = 30.0
+"""How long an observed limit applies. Other users of the account's quota may finish at any time."""
+
+_UNLIMITED = sys.maxsize
+
+
+class ObservedQuota:
+    """After throttling, admits only as many invocations as were running. Use from one event loop."""
+
+    def __init__(self, limit_seconds: float = LIMIT_SECONDS) -> None:
+        self._limit_seconds = limit_seconds
+        self._slots = Slots(_UNLIMITED)
+        self._expiry: asyncio.TimerHandle | None = None
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether Lambda has recently throttled the round."""
+        return self._slots.limit != _UNLIMITED
+
+    @asynccontextmanager
+    async def take(self, round_: str) -> AsyncIterator[None]:
+        """Hold a slot for one invocation, and lower the limit if it raises Throttled."""
+        async with self._slots.take(round_):
+            try:
+                yield
+            except Throttled:
+                self._limit_to(self._slots.in_use - 1)
+                raise
+
+    def reset(self) -> None:
+        """Remove the limit, and admit all waiting invocations."""
+        if self._expiry is not None:
+            self._expiry.cancel()
+            self._expiry = None
+        self._slots.resize(_UNLIMITED)
+
+    def _limit_to(self, running: int) -> None:
+        if not running:
+            # No invocation of this round will free a slot, so the backoff must pace the retries.
+            self.reset()
+            return
+        self._slots.resize(running)
+        if self._expiry is None:
+            self._expiry = asyncio.get_running_loop().call_later(self._limit_seconds, self.reset)

@@ -1,0 +1,164 @@
+"""Read and summarize a few values of an update or a model, without NumPy.
+
+Their positions follow from the tensors' names and shapes alone, so that a verdict depends neither
+on the order in a file nor on its dtypes and encodings.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+import threading
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from gradsharding._coordinator.planning.inputs.layout import placed
+from gradsharding._coordinator.planning.inputs.sampling import SAMPLED_TENSORS, is_large_float
+from gradsharding._coordinator.rounds.state.overlap import read_each
+from gradsharding.formats.metadata.buffers import mark_in, marked_buffers
+from gradsharding.formats.tensor_roles import statistics
+from gradsharding_reducer.task import (
+    BLOCK,
+    DELTAS,
+    INT1,
+    INT8,
+    QUANTIZATIONS,
+    WEIGHTS,
+    Extent,
+    stored_bytes,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from gradsharding._coordinator.rounds.collection.update_reader import UpdateReader
+    from gradsharding.formats import TensorEntry, UpdateHeader
+
+Sample = dict[tuple[str, tuple[int, ...]], tuple[float, ...]]
+"""Some values of a few tensors, by name and shape."""
+
+STRUCT_CODES = {"F64": "d", "F32": "f", "F16": "e", "BF16": "f", "I64": "q", "I32": "i"}
+
+_VALUES = 4 * BLOCK
+
+
+class Magnitude(NamedTuple):
+    """A summary of an update's sample. Sizes are root mean squares.
+
+    Attributes:
+        tensors: Identifies the sampled tensors. Only samples of the same ones are comparable.
+        values: The number of sampled values.
+        negative: One bit for each value, which is set if it is below zero.
+        size: The size of the values.
+        model: The size of the same values in the model, or 0 if it is unknown.
+        distance: The size of their differences.
+    """
+
+    tensors: int
+    values: int
+    negative: int
+    size: float
+    model: float = 0.0
+    distance: float = 0.0
+
+    @property
+    def resembles(self) -> str | None:
+        """``Deltas`` if it is far closer to zero than to the model, ``Weights`` if near that."""
+        if 4 * self.size < self.distance:
+            return DELTAS
+        return WEIGHTS if 2 * self.distance < self.model else None
+
+    @property
+    def step(self) -> float:
+        """The size of what training changed, in weights or deltas. 0 if the model is unknown."""
+        return min(self.size, self.distance)
+
+    @property
+    def may_be_empty_rows(self) -> bool:
+        """Whether it is a few zeros, as from a site that has no data for some clusters or classes."""
+        return not self.size and self.values <= 2 * _VALUES
+
+    def agrees(self, other: Magnitude) -> bool:
+        """Whether nine in ten signs are equal, as between counts, or weights from one start."""
+        return 10 * (self.negative ^ other.negative).bit_count() < self.values
+
+
+class Sampler:
+    """Thread-safe reader of samples. Its methods raise what ``reader`` raises.
+
+    It samples the tensors of the ``model``'s sample, unless an update has none of them.
+    """
+
+    def __init__(self, buffers: Sequence[str] | None, model: Sample | None = None) -> None:
+        self._buffers = buffers
+        self._model = model or {}
+        # Choosing takes time and memory for each tensor, and most updates share their tensors.
+        self._lock = threading.Lock()
+        self._last: tuple[Sequence[TensorEntry], str, list[TensorEntry]] = (), "", []
+
+    def read(self, header: UpdateHeader, reader: UpdateReader) -> Sample:
+        """Read from a few trained tensors, in concurrent requests."""
+        mark = mark_in(header.metadata)
+        with self._lock:
+            tensors, last_mark, chosen = self._last
+            if tensors is not header.tensors or last_mark != mark:
+                chosen = self._choose(header.tensors, mark)
+                self._last = header.tensors, mark, chosen
+        values = read_each(partial(read_values, header, reader), chosen)
+        return dict(zip(((tensor.name, tensor.shape) for tensor in chosen), values, strict=True))
+
+    def measure(self, header: UpdateHeader, reader: UpdateReader) -> Magnitude | None:
+        """Summarize an update's sample. Values that are not finite are left to the reducers."""
+        sample = self.read(header, reader)
+        values = [value for tensor in sample.values() for value in tensor]
+        start = [value for tensor in sample for value in self._model.get(tensor, ())]
+        if not values or not all(map(math.isfinite, (*values, *start))):
+            return None
+        norms = [math.hypot(*values)]
+        if start:
+            norms += [math.hypot(*start), math.dist(values, start)]
+        negative = int("".join(["1" if value < 0 else "0" for value in values]), 2)
+        sizes = (norm / math.sqrt(len(values)) for norm in norms)
+        return Magnitude(hash(tuple(sample)), len(values), negative, *sizes)
+
+    def _choose(self, tensors: Sequence[TensorEntry], mark: str) -> list[TensorEntry]:
+        names = [tensor.name for tensor in tensors]
+        skipped = statistics(names, self._buffers).union(marked_buffers(mark, names) or ())
+        trained = sorted(
+            tensor
+            for tensor in tensors
+            if is_large_float(tensor.dtype, tensor.shape) and tensor.name not in skipped
+        )
+        shared = [tensor for tensor in trained if (tensor.name, tensor.shape) in self._model]
+        return shared or trained[:: math.ceil(len(trained) / SAMPLED_TENSORS) or 1]
+
+
+def read_values(
+    header: UpdateHeader, reader: UpdateReader, tensor: TensorEntry
+) -> tuple[float, ...]:
+    """Read the middle of a tensor in one request. Raises what ``reader`` raises."""
+    encoding = header.encodings.get(tensor.name, tensor.dtype)
+    elements = math.prod(tensor.shape)
+    count = min(_VALUES, elements)
+    first = (elements - count) // 2 // BLOCK * BLOCK
+    length = stored_bytes(encoding, count)
+    extent = Extent(0, length, 0, tensor.start + stored_bytes(encoding, first))
+    data = reader.read(placed((extent,), header), 0, length)
+    if encoding in QUANTIZATIONS:
+        return tuple(_dequantized(data, encoding))[:count]
+    if encoding == "BF16":  # the upper half of a float32
+        data = b"".join(bytes(2) + data[at : at + 2] for at in range(0, length, 2))
+    return struct.unpack(f"<{count}{STRUCT_CODES[encoding]}", data)
+
+
+def _dequantized(data: bytes, encoding: str) -> Iterator[float]:
+    """Decode the blocks that docs/reference/formats.md describes."""
+    code_bytes = QUANTIZATIONS[encoding].block_bytes - 4
+    for scale, packed in struct.iter_unpack(f"<f{code_bytes}s", data):
+        if encoding == INT8:
+            codes = list(struct.unpack(f"{BLOCK}b", packed))
+        elif encoding == INT1:  # the values stay rotated, which keeps their norm
+            codes = [-16 if byte >> bit & 1 else 16 for byte in packed for bit in range(8)]
+        else:
+            codes = [((byte >> shift & 15) ^ 8) - 8 for byte in packed for shift in (0, 4)]
+        yield from (code * scale for code in codes)

@@ -1,0 +1,130 @@
+"""Notice a spec that takes back what its series' rounds had, as an older copy of the file does."""
+
+import json
+from collections.abc import Mapping
+from itertools import count, filterfalse
+from typing import Any
+
+from gradsharding._coordinator.rounds.results import ended_manifest
+from gradsharding._coordinator.series.history import has_updates
+from gradsharding._coordinator.series.progress import SeriesProgress
+from gradsharding._coordinator.series.records import read_record
+from gradsharding._coordinator.series.skipped_rounds import own_record
+from gradsharding._shared.store import Bucket
+from gradsharding.api.pointer import Pointer, SeriesState
+from gradsharding.api.series import SeriesSpec
+from gradsharding.errors import ModelWarning, ResourceError
+from gradsharding.errors.reason import WarningCode
+
+_PROTECTIONS = ("clipping", "maxWeightShare")
+
+
+def check_noise(
+    series: SeriesSpec, updates: Bucket, output: Bucket, progress: SeriesProgress
+) -> None:
+    """Raise ResourceError if the current round would start with less noise than the last one.
+
+    Sites have sent their updates on the promise of that noise. Raises StoreError.
+    """
+    current = progress.current
+    assert current is not None
+    # A skipped or discarded round counts too.
+    for number in (current, current - 1, progress.last_successful_round):
+        if number is None or number < series.first_round:
+            continue
+        record = read_record(output, series.output_key(number))
+        if record is None or record.conflict(series):
+            continue
+        if has_less_noise(series, record.settings) and has_any_update(series, updates, progress):
+            raise ResourceError(
+                f"round {number} started with noise, which a series cannot lower or remove once "
+                "sites have delivered: spec.template.aggregation.noise.multiplier must be at least "
+                f"{_multiplier(record.settings)}. To continue with less, download the latest "
+                "model, and pass it to init with another prefix"
+            )
+        return
+
+
+def has_less_noise(series: SeriesSpec, settings: Mapping[str, Any]) -> bool:
+    """Return whether the spec has less noise than a round with these settings."""
+    return _multiplier(series.template) < _multiplier(settings)
+
+
+def has_any_update(series: SeriesSpec, updates: Bucket, progress: SeriesProgress) -> bool:
+    """Return whether the series' first update has arrived. Raises StoreError."""
+    if progress.current is None or progress.last_successful_round is not None:
+        return True
+    started = range(series.first_round, progress.current + 1)
+    return any(has_updates(series, updates, number) for number in started)
+
+
+def _multiplier(spec: Mapping[str, Any]) -> float:
+    noise = (spec.get("aggregation") or {}).get("noise") or {}
+    return float(noise.get("multiplier", 0))
+
+
+def lost_protections(
+    series: SeriesSpec, output: Bucket, progress: SeriesProgress
+) -> tuple[ModelWarning, ...]:
+    """Compare the spec with the open round and the last model. Raises StoreError.
+
+    Call it before the open round starts again, because that replaces the round's record.
+    """
+    wanted = series.template.get("aggregation") or {}
+    for number in (progress.current, progress.last_successful_round):
+        record = None if number is None else own_record(series, output, number)
+        if record is None:
+            continue
+        had = record.settings.get("aggregation") or {}
+        lost = {name: had[name] for name in _PROTECTIONS if _is_lost(name, had, wanted)}
+        if lost:
+            message = (
+                f"round {number} started with {json.dumps(lost)}, which spec.template.aggregation "
+                "no longer has, so further models are less protected. Unless you meant that, "
+                "restore it, then restart run or delete the open AggregationRound"
+            )
+            return (ModelWarning(WarningCode.PROTECTION_REMOVED, message),)
+    return ()
+
+
+def _is_lost(name: str, had: Mapping[str, Any], wanted: Mapping[str, Any]) -> bool:
+    if not had.get(name):
+        return False
+    if name == "maxWeightShare" and wanted.get("weighting") == "Uniform":
+        return False  # equal weights need no cap, and noise requires them
+    return not wanted.get(name)
+
+
+def check_rounds(
+    series: SeriesSpec, output: Bucket, progress: SeriesProgress, stored: Pointer | None
+) -> None:
+    """Raise ResourceError if ``spec.rounds`` cuts off a round that is open or has succeeded.
+
+    Sites would otherwise finish with an earlier model. Raises StoreError.
+    """
+    announced = series.last_round if stored is None else max(stored.round, series.last_round)
+    has_finished = stored is not None and stored.state is SeriesState.FINISHED
+    if announced == series.last_round and (has_finished or progress.current is not None):
+        return
+    for number in filterfalse(series.restarts.drops, count(series.last_round + 1)):
+        if own_record(series, output, number) is None:
+            return
+        ended = ended_manifest(output, series.output_key(number))
+        if ended is not None and ended.outcome == "Failed":
+            continue
+        needed = max(number, announced) - series.first_round + 1
+        advice = f"raise it to at least {needed}"
+        if series.rounds and (series.secure is None or ended is None):
+            advice += f", or add {number} to spec.discardedRounds to end with the model before it"
+        raise ResourceError(
+            f"spec.rounds is {series.rounds}, but round {number} has already started: {advice}"
+        )
+
+
+def check_indentation(series: SeriesSpec) -> None:
+    """Raise ResourceError if the series would continue from models that the user means to discard."""
+    if (series.trainer_settings or {}).get("discardedRounds"):
+        raise ResourceError(
+            "spec.trainerSettings.discardedRounds is indented too far, and would discard nothing: "
+            "move it to spec.discardedRounds"
+        )

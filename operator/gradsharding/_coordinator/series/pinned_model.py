@@ -1,0 +1,74 @@
+"""Compare a secure series' model with the digest in its roster, before sites refuse it."""
+
+import hashlib
+from collections.abc import Sequence
+
+from gradsharding._coordinator.rounds.collection.expected_model import ExpectedModel
+from gradsharding._coordinator.rounds.results import committed_manifest
+from gradsharding._coordinator.series.pointer.contents import initial_config
+from gradsharding._coordinator.series.records import read_record
+from gradsharding._shared.secure.model_digest import model_digest
+from gradsharding._shared.store import Bucket
+from gradsharding.api.pointer import Model
+from gradsharding.api.series import SeriesSpec
+from gradsharding.errors import ModelWarning, ResourceError
+from gradsharding.errors.reason import WarningCode
+from gradsharding.formats.header import listed
+from gradsharding.formats.names import is_config_path
+
+_NOT_PINNED = (
+    "spec.secureAggregation has no modelDigest, so sites must trust the coordinator to give all of "
+    "them the same round numbers and config files. Upgrade every site, then add the digest that "
+    "gradsharding roster --urls prints"
+)
+
+
+def unpinned_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:
+    """Warn about a roster of version 1."""
+    if series.secure is None or series.secure.model_digest is not None:
+        return ()
+    return (ModelWarning(WarningCode.MODEL_NOT_PINNED, _NOT_PINNED),)
+
+
+def check_model_digest(
+    series: SeriesSpec, output: Bucket, number: int, model: Model | None
+) -> None:
+    """Raise ResourceError if sites would refuse ``model``, from which round ``number`` starts.
+
+    Reads the config files and the model's header. Raises StoreError.
+    """
+    pinned = None if series.secure is None else series.secure.model_digest
+    if pinned is None or model is None:
+        return
+    if read_record(output, series.output_key(number)) is not None:
+        return  # the round has started, and keeps its roster whatever the spec says now
+    header = ExpectedModel(output, model.key).header
+    if header is None:
+        return  # the round reports an unusable base
+    config = _config_hashes(output, model, _config_names(series, output, model))
+    actual = model_digest(config, (tensor[:3] for tensor in header.tensors))
+    if actual != pinned:
+        raise ResourceError(
+            f"spec.secureAggregation.modelDigest is {pinned}, but the tensor layout and config "
+            f"files of {output.name}/{model.key} have the digest {actual}, so sites would refuse "
+            "it. Restore the files, or set that digest and have every site pin the new "
+            f"fingerprint. The config files are: {listed(list(config)) or 'none'}"
+        )
+
+
+def _config_names(series: SeriesSpec, output: Bucket, model: Model) -> Sequence[str]:
+    """List the files that a site downloads with a model: its manifest's, or else the pointer's."""
+    manifest = committed_manifest(output, model.key)
+    if manifest is not None and manifest.output.etag == model.etag and manifest.config:
+        return manifest.config
+    return initial_config(series, output) if model.key == series.initial_model else ()
+
+
+def _config_hashes(output: Bucket, model: Model, names: Sequence[str]) -> dict[str, str]:
+    folder = model.key[: model.key.rfind("/") + 1]
+    hashes = {}
+    for name in filter(is_config_path, names):
+        body = output.get(folder + name)
+        if body is not None:
+            hashes[name] = hashlib.sha256(body).hexdigest()
+    return hashes

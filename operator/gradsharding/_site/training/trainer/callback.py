@@ -1,0 +1,388 @@
+"""Drive a ``Site`` from the events of Hugging Face's Trainer.
+
+The Trainer owns the loop, so the callback advances ``Site.rounds`` by hand: first when training
+begins, and then at the end of each round's last step. The Trainer logs, evaluates and saves after
+that event, so a checkpoint of that step holds the next global model.
+"""
+
+from __future__ import annotations
+
+import copy
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from transformers import EarlyStoppingCallback, TrainerCallback
+from transformers.trainer_utils import TrainOutput
+
+from gradsharding._shared.abbreviation import abbreviate
+from gradsharding._shared.documents.site_failure import recording_usage_errors
+from gradsharding._site.in_process.messages import tell
+from gradsharding._site.training.exchange import Interrupted
+from gradsharding._site.training.trainer import texts
+from gradsharding._site.training.trainer.learning_rate import LearningRateFollower
+from gradsharding._site.training.trainer.preemption import Preemption
+from gradsharding._site.training.trainer.step_limit import StepLimit
+from gradsharding.api.fields import describe_value
+from gradsharding.errors import SettingsError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from transformers import Trainer
+
+    from gradsharding._site.in_process.offer import Offer
+    from gradsharding._site.training.current_round import Round
+    from gradsharding._site.training.site import Site
+
+_COST_METRICS = (
+    "_runtime",
+    "_per_second",
+    "_model_preparation_time",
+    "_num_tokens",
+    "_alloc_delta",
+    "_peaked_delta",
+)
+"""The endings of the Trainer's and TRL's metrics that describe the run, and not the model."""
+
+_MAX_SHOWN_SETTINGS = 5
+
+
+class _NothingToTrain(Exception):
+    """Leaves ``train`` at once. The Trainer reads its stop flag only after it has taken a step."""
+
+
+class _RoundLoss:
+    """The losses of one round's batches. They stay on the device, so that no step waits for it."""
+
+    def __init__(self) -> None:
+        self._sum = torch.zeros(())
+        self._finite_batches = torch.zeros(())
+        self._batches = 0
+
+    def add(self, loss: torch.Tensor) -> None:
+        """Record a batch's share of its optimizer step's loss."""
+        # Like the Trainer's log, skip a NaN, which a batch without labels causes.
+        self._sum = self._sum + loss.detach().float().nan_to_num(0.0, 0.0, 0.0)
+        self._finite_batches = self._finite_batches + loss.isfinite()
+        self._batches += 1
+
+    def mean(self, steps: int) -> torch.Tensor:
+        """Return the loss per optimizer step, which is NaN if no batch had a finite one."""
+        finite_share = self._finite_batches / self._batches
+        return self._sum / (steps * finite_share)
+
+
+class SeriesCallback(TrainerCallback):  # type: ignore[misc]
+    """Takes part in a series during one call of ``Trainer.train``."""
+
+    _site: Site
+    _rounds: Iterator[Round]
+
+    def __init__(
+        self,
+        trainer: Trainer,
+        make_site: Callable[..., Site],
+        steps: int,
+        num_examples: int | None,
+        ignored_keys: list[str] | None,
+        on_round: Callable[[Round], object] | None = None,
+        lr_setting: str | None = None,
+    ) -> None:
+        self._trainer = trainer
+        self._make_site = make_site
+        self._steps = steps
+        self._num_examples = num_examples
+        self._ignored_keys = ignored_keys
+        self._on_round = on_round
+        self._lr_setting = lr_setting
+        self._learning_rate: LearningRateFollower | None = None
+        self._open_site = ExitStack()
+        self._preemption = Preemption(trainer)
+        self._step_limit = StepLimit(trainer)
+        self._round: Round | None = None
+        """The round that was last entered, or None once the final model is loaded."""
+        self._steps_taken = 0
+        """Optimizer steps since a global model was loaded."""
+        self._has_left = False
+        self._loss = _RoundLoss()
+        self._advised_max_steps = 0
+        self._is_save_postponed = False
+        self._has_reported_no_eval_dataset = False
+        self._reported_settings: set[str] = set()
+
+    def run(self, train: Callable[[], Any]) -> Any:
+        """Call the Trainer's own ``train`` with this callback attached, and close the site."""
+        trainer = self._trainer
+        if trainer.train_dataset is None:
+            return self._only_score()
+        if trainer.args.load_best_model_at_end:
+            trainer.args.load_best_model_at_end = False
+            self._warn(
+                "load_best_model_at_end is turned off, because it would replace the final global "
+                "model with a checkpoint of this site: let the series rank its models with spec.best"
+            )
+        training_step = trainer.training_step
+
+        # No event carries the loss, and the logged means do not line up with the rounds.
+        def recorded_step(*args: Any, **kwargs: Any) -> Any:
+            loss = training_step(*args, **kwargs)
+            self._loss.add(loss)
+            return loss
+
+        trainer.training_step = recorded_step
+        # Added only now, so that it comes last and sees the flags that other callbacks set.
+        trainer.add_callback(self)
+        try:
+            with self._open_site, self._preemption.watching(), self._step_limit.lifting_epochs():
+                return self._train_unless_finished(train)
+        finally:
+            trainer.remove_callback(self)
+            trainer.training_step = training_step
+
+    def _only_score(self) -> TrainOutput:
+        """Take part without a training set, as an evaluator or in a series without rounds."""
+        with self._make_site(self._trainer.model) as self._site:
+            self._site._on_first_model = self._compare_texts
+            for _ in self._site.models():
+                if self._site.wants_evaluation:
+                    self._submit_evaluation()
+        return TrainOutput(0, 0.0, {})
+
+    def _train_unless_finished(self, train: Callable[[], Any]) -> Any:
+        trainer = self._trainer
+        try:
+            return train()
+        except _NothingToTrain as cause:
+            if cause.args:
+                self._warn(str(cause))
+            trainer.callback_handler.on_train_end(trainer.args, trainer.state, trainer.control)
+            if trainer.neftune_noise_alpha is not None:
+                trainer.neftune_hook_handle.remove()
+            trainer.is_in_train = False
+            return TrainOutput(trainer.state.global_step, 0.0, {})
+
+    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        """Open the site. The optimizer exists by now, and a checkpoint has been loaded."""
+        trainer = self._trainer
+        self._open_site.close()  # auto_find_batch_size begins again after running out of memory
+        if self._lr_setting is not None:
+            with recording_usage_errors():
+                self._learning_rate = LearningRateFollower(
+                    trainer.lr_scheduler, self._lr_setting, self._warn
+                )
+        site = self._make_site(
+            trainer.model, optimizer=trainer.optimizer, scheduler=trainer.lr_scheduler
+        )
+        self._site = self._open_site.enter_context(site)
+        if site.is_secure:
+            _validate_for_secure_series(trainer)
+        site._weights.marks = texts.preparation_marks(trainer, self._num_examples)
+        site._on_first_model = self._compare_texts
+        site._should_interrupt = self._preemption.is_requested
+        self._rounds = site.rounds()
+        try:
+            self._load_next_model()
+        except Interrupted:
+            raise _NothingToTrain(
+                "SIGTERM arrived before the first step, so this site leaves without a new checkpoint"
+            ) from None
+        if site._offer is not None and site._offer.only_scores:
+            raise _NothingToTrain
+        if self._round is None:
+            raise _NothingToTrain(
+                "the series has already finished: its final model is loaded, without training"
+            )
+        self._check_warmup(self._round)
+        if self._round.number > 1 and trainer.state.global_step == 0:
+            self._warn(
+                f"the Trainer joins round {self._round.number} at step 0, so its optimizer, learning "
+                "rate schedule and data start from the beginning: if this site has trained in the "
+                "series before, call trainer.train(resume_from_checkpoint=True)"
+            )
+
+    def on_step_end(self, *_: Any, **__: Any) -> None:
+        """End the round if it is complete, or if the deadline or the Trainer cuts it short."""
+        assert self._round is not None
+        is_leaving = self._trainer.control.should_training_stop
+        self._steps_taken += 1
+        with self._leaving_if_interrupted():
+            should_stop = self._round.should_stop()
+            self._postpone_secure_checkpoint()
+            if self._steps_taken == self._steps or should_stop or is_leaving:
+                self._end_round(self._round, is_leaving)
+
+    def on_epoch_end(self, *_: Any, **__: Any) -> None:
+        """Postpone the checkpoint of ``save_strategy="epoch"`` in a secure round, or skip it."""
+        if self._preemption.has_saved:
+            # The Trainer would skip it only on the ranks whose SIGTERM came late.
+            self._trainer.control.should_save = False
+        self._postpone_secure_checkpoint()
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        """Handle a stop between two steps, such as early stopping."""
+        if self._round is not None and self._steps_taken and not self._has_left:
+            with self._leaving_if_interrupted():
+                self._end_round(self._round, is_leaving=True)
+
+    @contextmanager
+    def _leaving_if_interrupted(self) -> Iterator[None]:
+        """Save first, since time is short. Closing the site then completes any upload."""
+        try:
+            yield
+        except Interrupted:
+            self._has_left = True
+            self._preemption.save_and_stop()
+
+    def _end_round(self, current: Round, is_leaving: bool) -> None:
+        trainer = self._trainer
+        # A short update would all but vanish from a secure sum, and so expose those of other sites.
+        if self._steps_taken == self._steps or not self._site.is_secure:
+            loss = trainer.accelerator.reduce(self._loss.mean(self._steps_taken), "mean")
+            self._site.submit(num_examples=self._num_examples, metrics={"loss": loss.item()})
+        if is_leaving and current.number < current.rounds:
+            self._has_left = True
+            return
+        self._load_next_model()
+        if self._is_save_postponed:
+            trainer.control.should_save = True
+            self._is_save_postponed = False
+        if self._round is None:
+            trainer.control.should_training_stop = True
+            if trainer.args.save_strategy == "steps":  # as the Trainer does at its own last step
+                trainer.control.should_save = True
+
+    def _load_next_model(self) -> None:
+        self._round = next(self._rounds, None)
+        self._steps_taken = 0
+        self._loss = _RoundLoss()
+        if self._round is not None:
+            self._check_step_limit(self._round)
+            self._announce(self._round)
+        if self._site.wants_evaluation:
+            self._submit_evaluation()
+
+    def _compare_texts(self, offer: Offer) -> None:
+        """Refuse a tokenizer that does not fit the series, before any step or score."""
+        site = self._site
+        if not texts.has_own_embeddings(self._trainer, site._weights.shared, offer.exclude):
+            check = partial(texts.check_token_ids, self._trainer, offer.config_folder)
+            site._ranks.from_first("rounds", check)
+            site._weights.marks |= texts.vocabulary_mark(self._trainer)
+
+    def _announce(self, current: Round) -> None:
+        if self._learning_rate is not None:
+            self._learning_rate.follow(current.settings)
+        if self._on_round is not None:
+            self._on_round(current)
+        else:
+            self._report_ignored_settings(current)
+
+    def _report_ignored_settings(self, current: Round) -> None:
+        ignored = sorted(name for name in current.settings if name != self._lr_setting)
+        if self._reported_settings.issuperset(ignored):
+            return
+        self._reported_settings.update(ignored)
+        fix = "apply them with federate's on_round"
+        if self._lr_setting is None:
+            example = "learning_rate" if "learning_rate" in ignored else "lr"
+            fix = (
+                f'pass lr_setting="{example}" to federate to follow the learning rate, and on_round '
+                "to apply other settings"
+            )
+        names = abbreviate(ignored, _MAX_SHOWN_SETTINGS, describe_value)
+        self._warn(f"ignoring the series' trainerSettings {names}: {fix}")
+
+    def _postpone_secure_checkpoint(self) -> None:
+        """Keep what a secure round taught the site out of checkpoints until the round is over.
+
+        If the round calls for a reset, resuming from such a checkpoint would bring it all back.
+        """
+        control = self._trainer.control
+        if self._site.is_secure and self._steps_taken and control.should_save:
+            control.should_save = False
+            self._is_save_postponed = True
+
+    def _check_step_limit(self, current: Round) -> None:
+        """Make the limit cover the series, or warn whenever that needs more than an explicit one."""
+        state = self._trainer.state
+        rounds_left = current.rounds - current.number + 1
+        needed = state.global_step + rounds_left * self._steps
+        self._step_limit.cover(needed)
+        if needed > max(state.max_steps, self._advised_max_steps):
+            self._advised_max_steps = needed
+            self._warn(
+                f"the Trainer stops at step {state.max_steps}, but the series runs until step "
+                f"{needed} (rounds {current.number} to {current.rounds}, with {self._steps} steps "
+                f"each): set max_steps={needed}, or this site will stop training early"
+            )
+
+    def _check_warmup(self, current: Round) -> None:
+        """Ask the schedule itself, because it may be the user's own or ignore ``warmup_steps``."""
+        schedule = getattr(self._trainer.lr_scheduler, "lr_lambdas", [None])[0]
+        # transformers binds a schedule's arguments with functools.partial.
+        warmup = getattr(schedule, "keywords", {}).get("num_warmup_steps") or 0
+        last = self._trainer.state.global_step + (current.rounds - current.number + 1) * self._steps
+        if last <= warmup:
+            self._warn(
+                f"the series ends by step {last}, within the {warmup} steps of warmup, so the "
+                f"learning rate never reaches its peak: shorten the warmup, and set max_steps={last}"
+            )
+
+    def _submit_evaluation(self) -> None:
+        dataset = self._trainer.eval_dataset
+        if dataset is None:
+            if not self._has_reported_no_eval_dataset:
+                self._warn("the series asks for evaluations, but the Trainer has no eval_dataset")
+            self._has_reported_no_eval_dataset = True
+            return
+        scores = {
+            name.removeprefix("eval_"): value
+            for name, value in _evaluate(self._trainer, self._ignored_keys).items()
+            if name.startswith("eval_") and not name.endswith(_COST_METRICS)
+        }
+        # No step has been taken yet, so only the user's own on_round can have changed the model.
+        self._site.submit_evaluation(scores, texts.size_of(dataset), adapted=True)
+
+    def _warn(self, message: str) -> None:
+        if self._trainer.is_world_process_zero():
+            tell(message)
+
+
+def _evaluate(trainer: Trainer, ignored_keys: list[str] | None) -> dict[str, Any]:
+    """Run the Trainer's evaluation without changing what the Trainer does next."""
+    handler = trainer.callback_handler
+    callbacks = handler.callbacks
+    control = trainer.control
+    was_training = trainer.model.training
+    # An evaluation clears the flags for logging and evaluating, and uses up early stopping's patience.
+    trainer.control = copy.copy(control)
+    handler.callbacks = [
+        callback for callback in callbacks if not isinstance(callback, EarlyStoppingCallback)
+    ]
+    try:
+        return dict(trainer.evaluate(ignore_keys=ignored_keys))
+    finally:
+        trainer.control = control
+        handler.callbacks = callbacks
+        trainer.model.train(was_training)  # TRL chooses the metrics that it logs by this mode
+
+
+def _validate_for_secure_series(trainer: Trainer) -> None:
+    """Reject the settings that keep what a round taught the site where a reset cannot discard it."""
+    args = trainer.args
+    is_used = {
+        "fp16 (use bf16)": trainer.accelerator.scaler is not None,
+        "a layerwise optimizer": "layerwise" in args.optim,
+        'optim="adalomo"': args.optim == "adalomo",
+        "sync_ref_model": getattr(args, "sync_ref_model", False),
+        'save_strategy="best"': args.save_strategy == "best",
+        "enable_jit_checkpoint": getattr(args, "enable_jit_checkpoint", False),
+    }
+    for setting, used in is_used.items():
+        if used:
+            raise SettingsError(
+                f"a secure series does not allow {setting}, because it keeps state that a site "
+                "cannot discard after an abandoned round: change the Trainer's arguments"
+            )

@@ -1,0 +1,1 @@
+"""Upload and download one object. Start at ``upload.py`` and ``download.py``."""

@@ -1,0 +1,105 @@
+"""Convert an ``.npz`` archive to safetensors in bounded memory, without pickle."""
+
+import io
+import math
+import shutil
+import tempfile
+import zipfile
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO, Any
+
+import numpy as np
+
+from gradsharding._site.model_files.mapped import map_or_read
+from gradsharding._site.model_files.writing import TensorToWrite, write_update
+from gradsharding.errors import UpdateError
+from gradsharding.formats import quoted
+from gradsharding.formats.header import IN_FILES, byte_length
+from gradsharding.formats.serialize import bytes_of
+
+_CHUNK_BYTES = 4 << 20
+_MAX_HEADER_BYTES = 16 << 10
+
+
+def convert_npz(source: Path, target: Path, num_examples: int | None) -> None:
+    """Write the arrays of an archive under their names, little-endian and in C order.
+
+    Raises:
+        UpdateError: The archive is damaged, or a member is not a numeric array.
+    """
+    try:
+        with zipfile.ZipFile(source) as archive:
+            tensors: dict[str, TensorToWrite] = {}
+            for member in archive.infolist():
+                if member.is_dir() or member.filename.rpartition("/")[2].startswith("._"):
+                    continue
+                tensor = _tensor(archive, member, target.parent)
+                if tensors.setdefault(tensor.name, tensor) is not tensor:
+                    raise ValueError(f"duplicate array {quoted(tensor.name)}")
+            if not any(math.prod(tensor.shape) for tensor in tensors.values()):
+                raise UpdateError(f"the file {source} contains no data: save the arrays into it")
+            write_update(target, [tensors[name] for name in sorted(tensors)], num_examples)
+    except (zipfile.BadZipFile, zlib.error, EOFError, ValueError, RuntimeError) as error:
+        raise UpdateError(
+            f"the file {source} is not a valid .npz archive ({quoted(str(error))}): "
+            "save it again with numpy.savez, or as .safetensors"
+        ) from None
+
+
+def _tensor(archive: zipfile.ZipFile, member: zipfile.ZipInfo, scratch: Path) -> TensorToWrite:
+    name = member.filename.removesuffix(".npy")
+    if name == member.filename:
+        raise ValueError(f"{quoted(name)} is not an array")
+    with archive.open(member) as file:
+        shape, _, dtype = _read_header(file)
+        size = member.file_size - file.tell()
+    if dtype.hasobject:
+        raise UpdateError(
+            f"array {quoted(name)} holds pickled Python objects, which are never loaded: pass each "
+            "numeric array to numpy.savez separately, as in numpy.savez(path, **arrays)"
+        )
+    if dtype.name not in IN_FILES:
+        raise UpdateError(
+            f"array {quoted(name)} has the unsupported dtype {quoted(str(dtype))}: leave it out or "
+            "convert it; bfloat16 needs gradsharding.numpy.save_update"
+        )
+    if size != byte_length(IN_FILES[dtype.name], shape, name):
+        raise ValueError(f"the size of {quoted(name)} does not match its shape")
+    return TensorToWrite(name, IN_FILES[dtype.name], shape, _chunks(archive, member, scratch))
+
+
+def _read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+    """Return the shape, whether the order is Fortran's, and the dtype. Raises ValueError."""
+    # NumPy reads as many bytes as a header declares, before it applies its own limit.
+    front = io.BytesIO(file.read(_MAX_HEADER_BYTES))
+    try:
+        if np.lib.format.read_magic(front) == (1, 0):
+            header = np.lib.format.read_array_header_1_0(front)
+        else:
+            header = np.lib.format.read_array_header_2_0(front)
+    except Exception:  # noqa: BLE001 - NumPy evaluates the header, and passes on any error
+        raise ValueError("the header of an array is damaged or too long") from None
+    file.seek(front.tell())
+    return header
+
+
+def _chunks(
+    archive: zipfile.ZipFile, member: zipfile.ZipInfo, scratch: Path
+) -> Iterator[memoryview]:
+    with archive.open(member) as file:
+        shape, is_fortran, dtype = _read_header(file)
+        if not is_fortran or not math.prod(shape):
+            while block := file.read(_CHUNK_BYTES):
+                yield bytes_of(np.frombuffer(block, dtype))
+            return
+        # Reordering needs random access, which a compressed member does not offer.
+        with tempfile.TemporaryFile(dir=scratch) as copy:
+            shutil.copyfileobj(file, copy)
+            copy.flush()
+            values = np.frombuffer(map_or_read(copy), dtype, math.prod(shape))
+            array = values.reshape(shape, order="F")
+            step = _CHUNK_BYTES // dtype.itemsize
+            for start in range(0, array.size, step):
+                yield bytes_of(array.flat[start : start + step])

@@ -1,0 +1,1 @@
+"""What the commands and ``gradsharding.sdk`` do. The operator needs none of it."""

@@ -1,0 +1,1 @@
+"""Plan and price a round without running it. Start at ``plan.py``."""

@@ -1,0 +1,1 @@
+"""Read the history of a series. Start at ``report.py``."""

@@ -1,0 +1,1 @@
+"""Run a round or a series in this process."""

@@ -1,0 +1,1 @@
+"""Create a series, check its store, and admit its sites."""

@@ -1,1 +1,0 @@
-"""Plan, verify and report without running anything. Start at ``plan.py``."""
