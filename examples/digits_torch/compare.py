@@ -13,18 +13,22 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
 import yaml
+from sklearn.datasets import load_digits
 
-from gradsharding._shared.store.embedded import EmbeddedStore
-from gradsharding._tools.demo import training
+from gradsharding.client import Store, upload
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 TORCH = ROOT / ".venv-torch/bin/python"
 CLIENTS, ALPHA, SEED = 10, 0.1, 3
+TEST_EXAMPLES = 360
+FEWEST_EXAMPLES = 20
 METHODS = {
     "FedAvg": {"method": "FedAvg"},
     "FedAdam": {"method": "FedAdam", "serverLearningRate": 0.02, "tau": 0.001},
@@ -33,18 +37,45 @@ METHODS = {
 
 def digits(file: Path) -> None:
     """Write a skewed split of the digits: most clients get only two or three classes."""
-    train, test = training.load_digits(SEED)
-    arrays = {"clients": np.array(CLIENTS), "test_x": images(test.x), "test_y": test.y}
-    split = training.dirichlet_split(train.y, CLIENTS, ALPHA, SEED)
-    for number, indices in enumerate(split):
-        share = train.take(indices)
-        arrays |= {f"{number}_x": images(share.x), f"{number}_y": share.y}
+    dataset = load_digits()
+    order = np.random.default_rng(SEED).permutation(len(dataset.target))
+    images = (dataset.data[order] / 16).astype(np.float32).reshape(-1, 1, 8, 8)
+    labels = dataset.target[order].astype(np.int64)
+    test_images, images = np.split(images, [TEST_EXAMPLES])
+    test_labels, labels = np.split(labels, [TEST_EXAMPLES])
+    arrays = {"clients": np.array(CLIENTS), "test_x": test_images, "test_y": test_labels}
+    for number, indices in enumerate(skewed_split(labels)):
+        arrays |= {f"{number}_x": images[indices], f"{number}_y": labels[indices]}
     np.savez(file, **arrays)
 
 
-def images(rows: np.ndarray) -> np.ndarray:
-    """Reshape rows of 64 pixels into single-channel images."""
-    return rows.reshape(-1, 1, 8, 8)
+def skewed_split(labels: np.ndarray) -> list[np.ndarray]:
+    """Divide each class in Dirichlet proportions, and return the indices of each client."""
+    random = np.random.default_rng(SEED)
+    while True:
+        owners = np.empty_like(labels)
+        for label in np.unique(labels):
+            members = random.permutation(np.flatnonzero(labels == label))
+            borders = np.cumsum(random.dirichlet([ALPHA] * CLIENTS))[:-1] * len(members)
+            for client, piece in enumerate(np.split(members, borders.astype(np.int64))):
+                owners[piece] = client
+        split = [np.flatnonzero(owners == client) for client in range(CLIENTS)]
+        if min(map(len, split)) >= FEWEST_EXAMPLES:
+            return split
+
+
+@contextmanager
+def local_store(folder: Path) -> Iterator[str]:
+    """Run ``gradsharding store``, export its credentials, and yield its endpoint."""
+    command = [sys.executable, "-m", "gradsharding", "store", "--dir", folder, "--bucket", "digits"]
+    with subprocess.Popen([*command, "--json"], stdout=subprocess.PIPE) as server:
+        try:
+            started = json.loads(server.stdout.readline())
+            os.environ["AWS_ACCESS_KEY_ID"] = started["access_key"]
+            os.environ["AWS_SECRET_ACCESS_KEY"] = started["secret_key"]
+            yield started["endpoint"]
+        finally:
+            server.terminate()
 
 
 def series(
@@ -79,23 +110,18 @@ def series(
     }
 
 
-def run(name: str, folder: Path, store: EmbeddedStore, rounds: int) -> list[float]:
+def run(name: str, folder: Path, endpoint: str, rounds: int) -> list[float]:
     """Run one series and return the accuracy of the initial model and after each round."""
     file, results = folder / f"{name}.yaml", folder / f"{name}.json"
-    file.write_text(yaml.safe_dump(series(name, METHODS[name], store.endpoint, rounds)))
-    environment = {
-        **os.environ,
-        "AWS_ACCESS_KEY_ID": store.access_key,
-        "AWS_SECRET_ACCESS_KEY": store.secret_key,
-    }
-    arguments = [folder / "digits.npz", f"{name.lower()}/latest.json", store.endpoint, "digits"]
+    file.write_text(yaml.safe_dump(series(name, METHODS[name], endpoint, rounds)))
+    arguments = [folder / "digits.npz", f"{name.lower()}/latest.json", endpoint, "digits"]
     clients = subprocess.Popen(
         [TORCH, HERE / "clients.py", *arguments, results],
-        env=environment | {"PYTHONPATH": python_path()},
+        env=os.environ | {"PYTHONPATH": python_path()},
     )
     try:
         program = [sys.executable, "-m", "gradsharding", "run", file]
-        subprocess.run(program, env=environment, check=True)
+        subprocess.run(program, check=True)
         if clients.wait(60):
             raise SystemExit("The clients failed; see their error above.")
     finally:
@@ -111,7 +137,7 @@ def python_path() -> str:
     return os.pathsep.join(str(folder) for folder in folders if folder)
 
 
-def upload_initial_model(folder: Path, store: EmbeddedStore) -> None:
+def upload_initial_model(folder: Path, endpoint: str) -> None:
     """Upload the initial model that both series start from."""
     write = (
         "import sys; from clients import network; from gradsharding.torch import save_update;"
@@ -120,7 +146,7 @@ def upload_initial_model(folder: Path, store: EmbeddedStore) -> None:
     initial = folder / "initial.safetensors"
     command = [TORCH, "-c", write, initial]
     subprocess.run(command, env={**os.environ, "PYTHONPATH": python_path()}, check=True)
-    store.create_bucket("digits").put("initial.safetensors", initial.read_bytes())
+    upload(initial, Store.from_environment(endpoint, "digits"), "initial.safetensors")
 
 
 def draw(file: Path, curves: dict[str, list[float]]) -> None:
@@ -155,9 +181,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="gradsharding-") as name:
         folder = Path(name)
         digits(folder / "digits.npz")
-        with EmbeddedStore.start(folder / "store") as store:
-            upload_initial_model(folder, store)
-            curves = {method: run(method, folder, store, options.rounds) for method in METHODS}
+        with local_store(folder / "store") as endpoint:
+            upload_initial_model(folder, endpoint)
+            curves = {method: run(method, folder, endpoint, options.rounds) for method in METHODS}
     (options.out / "accuracy.json").write_text(json.dumps(curves) + "\n")
     draw(options.out / "accuracy.png", curves)
     for method, curve in curves.items():

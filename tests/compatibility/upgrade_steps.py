@@ -9,11 +9,11 @@ ANNOUNCED = (
     "Federation/methods/look:",
     "/gradsharding.errors/ManifestError:",
     "/bases: ManifestError was removed",
+    "/gradsharding.demo.training:",
+    "/gradsharding.store.embedded:",
 )
-# The snapshot describes whole classes, also the parts that neither the manual nor an example shows.
-UNDOCUMENTED = ("/EmbeddedStore/constructor/",)
 
 
 def unannounced_breaks(released, current):
     found = breaks(released, current)
-    return [line for line in found if not any(part in line for part in ANNOUNCED + UNDOCUMENTED)]
+    return [line for line in found if not any(part in line for part in ANNOUNCED)]
