@@ -14,7 +14,7 @@ from support.earlier_release import ROOT, export
 from support.member_scenario import MODEL, PATIENCE
 from support.sweeps import soak
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.client import Store, UrlAccess, upload
 
 MIB = 1 << 20

@@ -10,8 +10,8 @@ import safetensors.numpy
 from support.real_series import POINTER, federation, put_pointer, write
 from support.server_step_rounds import put
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding._shared.documents.urls import ObjectLocation
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import Federation, Store, TooLate
 

@@ -12,7 +12,6 @@ from support.e2e.waiting import wait_for
 from support.round_kit import NO_PAUSES, OUTPUT
 
 from gradsharding._coordinator.execution.driver import RoundDriver
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding._coordinator.platforms.local.platform import LocalPlatform
 from gradsharding._coordinator.rounds.options import RoundOptions
 from gradsharding._coordinator.rounds.reconcile import Round
@@ -21,6 +20,7 @@ from gradsharding._coordinator.rounds.wait_policy import WaitPolicy
 from gradsharding._shared.store.credentials import static
 from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 from gradsharding._shared.store.stuck_uploads import is_stuck
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding._tools.verification.verify import verify
 from gradsharding.client import RetryPolicy, Store, UrlAccess, upload
 from gradsharding.errors import StoreUnreachable

@@ -13,7 +13,7 @@ ROUNDS = {"cnn": 40, "relu_mlp": 100, "lora": 8, "minilm": 8, "distilgpt2": 8}
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", ROUNDS)
 def test_healthy_network_learns_without_a_warning(name, tmp_path, caplog):
-    caplog.set_level(logging.DEBUG, "gradsharding.client.series.compression_checks")
+    caplog.set_level(logging.DEBUG, "gradsharding.client")
     torch.manual_seed(0)
     workload = getattr(healthy, name)()
     outcome = run(workload, "int1", ROUNDS[name], tmp_path)

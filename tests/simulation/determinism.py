@@ -169,7 +169,7 @@ def small_parts():
         patch.setattr("gradsharding._coordinator.members.grants._PARTS_FROM_BYTES", 0)
         patch.setattr("gradsharding._coordinator.members.grants._PARALLEL_FROM_BYTES", 0)
         patch.setattr(
-            "gradsharding._coordinator.members.issuing.part_layout", lambda *_sizes: (128, 8)
+            "gradsharding._coordinator.members.update_urls.part_layout", lambda *_sizes: (128, 8)
         )
         yield
 

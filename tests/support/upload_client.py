@@ -8,8 +8,8 @@ import numpy as np
 import safetensors.numpy
 from support.strict_s3 import Profile
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding._shared.transfer_sizes import MAX_PUT_BYTES
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.client import UrlAccess, upload
 
 

@@ -289,7 +289,7 @@ def test_warnings_are_labelled_once_if_logging_is_not_configured(monkeypatch, ca
     monkeypatch.setattr(logging.getLogger("gradsharding"), "handlers", [])
     tell("first")
     tell("warning: second")
-    logging.getLogger("gradsharding.client.download").warning("third")
+    logging.getLogger("gradsharding.client").warning("third")
 
     lines = capsys.readouterr().err.splitlines()
     assert lines == [f"gradsharding: warning: {word}" for word in ("first", "second", "third")]

@@ -15,7 +15,7 @@ report("progress")
 sys.stderr.write("\\r 50%|#####     |")
 tell("after a progress bar")
 tell("warning: with a label")
-logging.getLogger("gradsharding.client.download").warning("of the %s", "client")
+logging.getLogger("gradsharding.client").warning("of the %s", "client")
 logging.basicConfig(level=logging.ERROR)
 tell("despite the level")
 """

@@ -26,7 +26,7 @@ def opened_source(path: Path, runtime: Runtime) -> Iterator[Source]:
     if not is_folder(path):
         yield Source(read_resource(path), runtime)
         return
-    from gradsharding.cli.simulating.opening import opened_trial
+    from gradsharding.cli.trial_opening import opened_trial
 
     with opened_trial(path, runtime) as (series, trial_runtime):
         yield Source(series, trial_runtime, str(path))

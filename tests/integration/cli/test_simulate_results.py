@@ -9,7 +9,7 @@ from safetensors.numpy import save_file
 from support.trials import PATIENCE, Desk
 
 from gradsharding._tools.session.runtime import Runtime
-from gradsharding.cli.simulating.opening import opened_trial
+from gradsharding.cli.trial_opening import opened_trial
 from gradsharding.client import load
 
 pytestmark = pytest.mark.server

@@ -8,8 +8,8 @@ import pytest
 import safetensors.numpy
 from support.round_kit import checkpoint, tensors
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding._coordinator.rounds.collection.collect import Collector, UpdateRules
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.client import UrlAccess, upload
 from gradsharding.errors import ModelWarning
 from gradsharding.numpy import save_update

@@ -2,5 +2,5 @@
 
 ``grants`` selects a member's objects, ``signing`` signs them, ``documents`` stores the result, and
 ``keeper`` decides when to issue, renew and revoke. ``delivery`` prepares an invitation for a Secret.
-``issuing`` presigns uploads, for these documents and for URL files.
+``update_urls`` presigns uploads, for these documents and for URL files.
 """

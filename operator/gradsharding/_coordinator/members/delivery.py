@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 from gradsharding._coordinator.members.documents import Entry
 from gradsharding._coordinator.members.signing import Signer
 from gradsharding._coordinator.rounds.collection.membership import describe_members
-from gradsharding._shared.documents.invitation import Invitation
+from gradsharding._shared.documents.invitation import ANY_BUCKET, Invitation
 from gradsharding._shared.documents.urls import ObjectLocation
 from gradsharding._shared.store import Bucket
-from gradsharding._site.federation.access.origins import origin_of_all_buckets
+from gradsharding._shared.store.endpoint import origin_of
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning
 from gradsharding.errors.reason import WarningCode
@@ -54,6 +54,15 @@ def with_origin(invitation: Invitation, series: SeriesSpec) -> Invitation:
     assert series.pointer is not None
     origin = origin_of_all_buckets(invitation, series.pointer.bucket, series.pointer.key)
     return replace(invitation, origin=origin)
+
+
+def origin_of_all_buckets(invitation: Invitation, bucket: str, pointer_key: str) -> str | None:
+    """Return the origin for a new invitation whose host names its bucket, or else None."""
+    scheme, _, address = origin_of(invitation.url).partition("://")
+    label = f"{bucket.lower()}."
+    if invitation.pointer_path != pointer_key or not address.startswith(label):
+        return None
+    return f"{scheme}://{ANY_BUCKET}{address.removeprefix(label)}"
 
 
 def ignored_secret_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:

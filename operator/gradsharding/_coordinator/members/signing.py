@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 
 from gradsharding._coordinator.members.grants import Grant
-from gradsharding._coordinator.members.issuing import update_urls
+from gradsharding._coordinator.members.update_urls import update_urls
 from gradsharding._shared.documents.urls import ConfigUrl, ObjectLocation, Read, UrlSet
 from gradsharding._shared.store import Bucket
 from gradsharding._shared.store.credentials import Credentials

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from gradsharding._coordinator.members.grants import Grant, multipart_bytes
-from gradsharding._coordinator.members.issuing import part_layout
+from gradsharding._coordinator.members.update_urls import part_layout
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,12 +7,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from gradsharding._coordinator.evaluation.frozen import has_initial_scores
 from gradsharding._coordinator.members.delivery import Delivery, ignored_secret_warnings
 from gradsharding._coordinator.rounds.results import committed_manifest
 from gradsharding._coordinator.rounds.state.rejections import RoundRejections
+from gradsharding._coordinator.series.access import MemberServices
 from gradsharding._coordinator.series.actions import OwnedRound
 from gradsharding._coordinator.series.custom_state import custom_state_warnings
 from gradsharding._coordinator.series.going_back.discards import Discards
@@ -56,9 +56,6 @@ from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, ResourceError, StoreError, StoreRefused
 from gradsharding.errors.reason import Reason
-
-if TYPE_CHECKING:
-    from gradsharding._coordinator.series.access import MemberServices
 
 _log = logging.getLogger("gradsharding.series")
 
@@ -175,10 +172,6 @@ class SeriesSession:
         ):
             self._access.update(series)  # new services would sign every document again
         else:
-            from gradsharding._coordinator.series.access import (
-                MemberServices,  # loads the client library
-            )
-
             self._access = MemberServices(
                 series,
                 self._updates,

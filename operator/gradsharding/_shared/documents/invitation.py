@@ -35,6 +35,8 @@ INVITATION_VERSION = 2
 DOCUMENT_VERSION = 1
 REMOVED = "removed"
 REPLACED = "replaced"
+ANY_BUCKET = "*."
+"""Starts the host of an origin that covers every bucket's subdomain."""
 _HEAD_BYTES = 64 << 10
 _FIELD = re.compile(rb'"(kind|member|client)"\s*:')
 

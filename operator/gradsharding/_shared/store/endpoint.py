@@ -53,6 +53,12 @@ def parse_endpoint(endpoint: str) -> str:
     return f"{parts.scheme}://{host}{suffix}"
 
 
+def origin_of(url: str) -> str:
+    """Return a URL's ``scheme://host[:port]``, which holds no secret. Raises StoreRefused."""
+    parts = urlsplit(url)
+    return parse_endpoint(f"{parts.scheme}://{parts.netloc}")
+
+
 def round_endpoint(endpoint: str, region: str) -> str:
     """Return the origin of a round's store. An endpoint of AWS S3 is moved to the round's region.
 

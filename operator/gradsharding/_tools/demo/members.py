@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import safetensors.numpy
 from threadpoolctl import threadpool_limits
 
-from gradsharding._coordinator.members.issuing import Issuer, register_clients
 from gradsharding._shared.documents.urls import UrlSet
 from gradsharding._site.federation.errors import TooLate
 from gradsharding._site.federation.federation import Federation
@@ -19,6 +18,7 @@ from gradsharding._site.transport.connection.store import Store
 from gradsharding._tools.demo import training
 from gradsharding._tools.demo.averaging import MEMORY_MIB
 from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.setup.issuing import Issuer, register_clients
 from gradsharding._tools.setup.urls import series_scope
 from gradsharding.api.series import SeriesSpec, parse_series
 

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from pathlib import Path
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest, register_clients
 from gradsharding._shared.documents.urls import ObjectLocation, UrlSet
 from gradsharding._shared.store import Bucket
 from gradsharding._shared.store.checks.shielding import Shielding, examine_shielding
@@ -29,6 +28,7 @@ from gradsharding._tools.session.connections import CheckTarget, open_buckets, o
 from gradsharding._tools.session.resources import Resource, read_resource
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding._tools.session.store_options import StoreOptions
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest, register_clients
 from gradsharding.api.fields import describe_value
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec

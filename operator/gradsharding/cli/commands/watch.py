@@ -101,7 +101,7 @@ def watch(
         is_trial = is_folder(file)
         if is_trial:
             from gradsharding._tools.trials.folder import TrialFolder
-            from gradsharding.cli.simulating.opening import opened_trial
+            from gradsharding.cli.trial_opening import opened_trial
 
             series, runtime = stack.enter_context(opened_trial(file, runtime))
             file = TrialFolder(file).series

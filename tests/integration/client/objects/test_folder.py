@@ -7,9 +7,9 @@ from datetime import timedelta
 import pytest
 from support.round_kit import checkpoint, tensors
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding._coordinator.rounds.collection.collect import Collector
 from gradsharding._site.transport.objects.folder import stored_etag
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.client import Federation, UrlAccess, download, upload
 from gradsharding.errors import StoreRefused, UpdateError

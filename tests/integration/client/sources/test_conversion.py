@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.client import UrlAccess, upload
 
 

@@ -15,10 +15,10 @@ from support.encoded_updates import encoded_checkpoint
 from support.round_kit import tensors
 from support.sharded_folders import metadata_in, save_shards
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding._coordinator.rounds.collection.collect import Collector
 from gradsharding._shared.transfer_sizes import PART_BYTES
 from gradsharding._site.transport.sources.shards import OpenFiles, as_one_file, open_shards
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.client import UrlAccess, load, upload
 from gradsharding.errors import UpdateError
 from gradsharding.formats.model_config import marked_meaning

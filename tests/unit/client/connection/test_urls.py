@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from gradsharding._coordinator.members.issuing import part_layout
+from gradsharding._coordinator.members.update_urls import part_layout
 from gradsharding._shared.documents.urls import Multipart, ObjectLocation, Read, UpdateUrls, UrlSet
 from gradsharding._shared.transfer_sizes import MAX_PARTS, MAX_PUT_BYTES, PART_BYTES
 from gradsharding._site.transport.connection.url_access import UrlAccess

@@ -12,10 +12,10 @@ import safetensors.numpy
 from support.limiting_gateway import Gateway
 from support.memory_store import MemoryStore
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding._shared.store.wire.gateway_limits import Breaks, TimeLimitExceeded
 from gradsharding._site.federation.access.base import SeriesAccess
 from gradsharding._site.federation.last_wait import LastWait
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.client import RetryPolicy, Store, UrlAccess, UrlSet, upload
 from gradsharding.errors import StoreRefused, StoreUnreachable
 

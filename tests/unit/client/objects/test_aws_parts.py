@@ -13,9 +13,10 @@ from support.sweeps import soak
 from support.upload_client import Interrupted, interrupt
 
 from gradsharding._coordinator.members.grants import multipart_bytes
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest, part_layout
+from gradsharding._coordinator.members.update_urls import part_layout
 from gradsharding._coordinator.planning.estimates.cost import of_updates
 from gradsharding._shared.transfer_sizes import PART_BYTES, part_size
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.client import Store, UrlAccess, upload
 
 MIB = 1 << 20

@@ -17,12 +17,12 @@ from support.strict_s3.memory import StrictMemoryS3
 from support.sweeps import soak
 from support.upload_client import Interrupted, interrupt
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding._coordinator.planning.estimates.cost import of_readers, of_updates
 from gradsharding._shared.transfer_sizes import Default, range_size
 from gradsharding._site.transport.connection.parallel import is_cancelled, run_all
 from gradsharding._site.transport.objects.options import DownloadOptions
 from gradsharding._site.transport.objects.receiving import PartialDownload, Source
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.client import RetryPolicy, Store, UrlAccess, download, upload
 from gradsharding.errors import StoreUnreachable
 

@@ -10,10 +10,10 @@ from support.limiting_gateway import Gateway
 from support.memory_store import MemoryStore
 from support.strict_s3.messages import error
 
-from gradsharding._coordinator.members.issuing import Issuer, UrlRequest
 from gradsharding._shared.store.wire.error_mapping import NoWriteQuorum
 from gradsharding._shared.store.wire.response import Response
 from gradsharding._site.federation.access.lost_completion import LostCompletion
+from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.client import RetryPolicy, Store, UrlAccess, upload
 
 MIB = 1 << 20

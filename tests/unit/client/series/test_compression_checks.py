@@ -18,7 +18,7 @@ SCAFFOLD = partial(workloads.mlp, scaffold=True, skewed=False, sites=2, steps=5)
 @pytest.fixture(autouse=True)
 def _no_check_is_skipped(caplog, request):
     """A check hides its own errors, so a broken one would pass for silent."""
-    caplog.set_level(logging.DEBUG, "gradsharding.client.series.compression_checks")
+    caplog.set_level(logging.DEBUG, "gradsharding.client")
     yield
     errors = [record.exc_info for record in caplog.get_records("call") if record.exc_info]
     assert bool(errors) == ("failing_check" in request.node.name), errors

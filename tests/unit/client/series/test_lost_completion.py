@@ -14,7 +14,7 @@ from support.memory_store import MemoryStore
 from support.secure_sites import BASE, STEPS, Board
 from support.stepped_series import HOUR, POINTER, initial_tensors, model_key, update_key
 
-from gradsharding._coordinator.members.issuing import update_urls
+from gradsharding._coordinator.members.update_urls import update_urls
 from gradsharding._shared.documents.invitation import parse_access
 from gradsharding._shared.documents.urls import ObjectLocation
 from gradsharding._shared.store.wire.response import Response

@@ -12,7 +12,8 @@ from support.scripted_server import Reply, passed_on, refusal, serving
 from support.secure_kit import identity_of, make_roster
 from support.secure_sites import eventually
 
-from gradsharding._site.federation.access.origins import OriginPolicy, origin_of_all_buckets
+from gradsharding._coordinator.members.delivery import origin_of_all_buckets
+from gradsharding._site.federation.access.origins import OriginPolicy
 from gradsharding.cli import main
 from gradsharding.client import AsyncFederation, Federation, Invitation
 from gradsharding.errors import ResourceError, StoreRefused, StoreUnreachable

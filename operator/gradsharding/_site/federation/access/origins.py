@@ -10,14 +10,13 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from gradsharding._shared.documents.invitation import Invitation
-from gradsharding._shared.store.endpoint import is_aws, parse_endpoint
+from gradsharding._shared.documents.invitation import ANY_BUCKET, Invitation
+from gradsharding._shared.store.endpoint import is_aws, origin_of, parse_endpoint
 from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding.formats.header import listed
 
 ORIGIN_REFUSED = "OriginRefused"
 
-_ANY_BUCKET = "*."
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
@@ -29,9 +28,9 @@ class _Origin(NamedTuple):
     def includes(self, other: "_Origin") -> bool:
         if (self.scheme, self.port) != (other.scheme, other.port):
             return False
-        if not self.host.startswith(_ANY_BUCKET):
+        if not self.host.startswith(ANY_BUCKET):
             return self.host == other.host
-        endpoint = self.host.removeprefix(_ANY_BUCKET)
+        endpoint = self.host.removeprefix(ANY_BUCKET)
         return other.host == endpoint or other.host.endswith(f".{endpoint}")
 
 
@@ -43,24 +42,9 @@ def _parse(url: str) -> _Origin:
     return _Origin(parts.scheme, host, parts.port or _DEFAULT_PORTS[parts.scheme])
 
 
-def _origin_of(url: str) -> str:
-    """Return ``scheme://host[:port]``, which holds no secret."""
-    parts = urlsplit(url)
-    return parse_endpoint(f"{parts.scheme}://{parts.netloc}")
-
-
 def delivered_origin(invitation: Invitation) -> str:
     """Return the origin that an invitation had when the site received it."""
-    return invitation.origin or _origin_of(invitation.url)
-
-
-def origin_of_all_buckets(invitation: Invitation, bucket: str, pointer_key: str) -> str | None:
-    """Return the origin for a new invitation whose host names its bucket, or else None."""
-    scheme, _, address = _origin_of(invitation.url).partition("://")
-    label = f"{bucket.lower()}."
-    if invitation.pointer_path != pointer_key or not address.startswith(label):
-        return None
-    return f"{scheme}://{_ANY_BUCKET}{address.removeprefix(label)}"
+    return invitation.origin or origin_of(invitation.url)
 
 
 def validate_origins(origins: Iterable[str]) -> tuple[str, ...]:
@@ -103,7 +87,7 @@ class OriginPolicy:
         accepted = [_parse(origin) for origin in (self.delivered, *self._allowed)]
         others = [
             origin
-            for origin in sorted(set(map(_origin_of, urls)))
+            for origin in sorted(set(map(origin_of, urls)))
             if not any(known.includes(_parse(origin)) for known in accepted)
         ]
         if others and is_pinned:
