@@ -10,7 +10,7 @@ QUICK := $(addprefix tests/,architecture compatibility docs fuzz golden protocol
 INTEGRATION := $(addprefix tests/,chaos chart contract integration)
 OF_TOOLS := $(addprefix tests/,chaos/test_checks.py chaos/test_faults.py chaos/test_run.py contract/test_strict_s3.py upgrade)
 OF_TOOLS += $(addprefix tests/integration/,architecture/test_wheel.py cluster_scripts test_generate.py)
-OF_TOOLS += $(addprefix tests/integration/platforms/aws_lambda/,test_stack.py test_stack_template.py)
+OF_TOOLS += $(addprefix tests/integration/coordinator/platforms/aws_lambda/,test_stack.py test_stack_template.py)
 # Collecting all quick tests only to find the slow ones would take longer than many of them.
 WITH_SLOW = tests/simulation $(shell grep -rl --include="test_*.py" mark.slow $(filter-out tests/simulation,$(QUICK)))
 SMOKE := tests/integration/test_smoke.py
@@ -102,7 +102,7 @@ docs: .venv-docs/ready  ## Build the documentation site into site/ (preview: .ve
 	PATH="$(CURDIR)/.venv-docs/bin:$$PATH" NO_MKDOCS_2_WARNING=1 mkdocs build $(ARGS)
 
 torch: .venv/ready .venv-torch/ready  ## Test gradsharding.torch with PyTorch (installs several gigabytes once)
-	$(BIN)/pytest tests/integration/client/test_torch.py tests/integration/client/test_torch_conversion.py $(ARGS)
+	$(BIN)/pytest tests/integration/site/frameworks/test_torch.py tests/integration/site/frameworks/test_torch_conversion.py $(ARGS)
 
 training: .venv/ready $(KERNELS) .venv-torch/ready  ## Test gradsharding.training with tiny models, also under torchrun
 	PYTHONPATH="$$(.venv-torch/bin/python -c 'import site; print(site.getsitepackages()[0])')" $(BIN)/pytest tests/training $(ARGS)
@@ -114,13 +114,13 @@ models: .venv/ready $(KERNELS) .venv-torch/ready  ## Train, aggregate and run re
 	PYTHONPATH="$$(.venv-torch/bin/python -c 'import site; print(site.getsitepackages()[0])')" $(BIN)/pytest tests/models $(ARGS)
 
 jax: .venv/ready .venv-jax/ready  ## Test gradsharding.jax with JAX
-	$(BIN)/pytest tests/integration/client/test_jax.py $(ARGS)
+	$(BIN)/pytest tests/integration/site/frameworks/test_jax.py $(ARGS)
 
 flower: .venv/ready $(KERNELS) .venv-flower/ready .venv-torch/ready  ## Test Flower apps, the example app and the adapter, and compare our methods with Flower's
-	$(BIN)/pytest tests/integration/verification/test_against_flower.py tests/integration/flower tests/integration/flower_apps tests/flower_example $(ARGS)
+	$(BIN)/pytest tests/integration/tools/verification/test_against_flower.py tests/integration/flower tests/integration/site/flower_apps tests/flower_example $(ARGS)
 
 flower-oldest: .venv/ready $(KERNELS) .venv-flower-oldest/ready  ## Test Flower apps with the oldest supported Flower
-	TESTS_FLOWER=.venv-flower-oldest $(BIN)/pytest tests/integration/flower_apps $(ARGS)
+	TESTS_FLOWER=.venv-flower-oldest $(BIN)/pytest tests/integration/site/flower_apps $(ARGS)
 
 nvflare: .venv/ready $(KERNELS) .venv-nvflare/ready .venv-torch/ready  ## Test gradsharding.nvflare in trials and in NVFlare's simulator
 	$(BIN)/pytest tests/integration/nvflare $(ARGS)

@@ -142,7 +142,7 @@ jobs:
           python -m pip install --no-index --find-links dist 'gradsharding[cli]'
           gradsharding --version
       - name: Run the client tests that need no embedded S3 server
-        run: pytest -m "not server and not framework and not soak" tests/unit/client tests/integration/client
+        run: pytest -m "not server and not framework and not soak" tests/unit/site tests/integration/site
 
   macos-trial:
     needs: package

@@ -166,4 +166,4 @@ jobs:
       - name: Run the tests as root, who may create memory cgroups
         run: >-
           sudo env CI=true LAMBDA_RIE="$RUNNER_TEMP/aws-lambda-rie"
-          .venv/bin/pytest -m cluster tests/integration/platforms/aws_lambda tests/integration/benchmarks
+          .venv/bin/pytest -m cluster tests/integration/coordinator/platforms/aws_lambda tests/integration/benchmarks

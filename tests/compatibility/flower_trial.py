@@ -1,7 +1,7 @@
 """A trial of a Flower app: the configs that travel with its model, and each site's state.
 
 The app's result depends on both. Continuing it needs Flower, so the test is in
-``tests/integration/flower_apps``.
+``tests/integration/site/flower_apps``.
 """
 
 import json
@@ -10,7 +10,7 @@ import shutil
 from compatibility.frozen import ROOT
 from compatibility.trial import ON_FIXED_PORT, files_in, run_python
 
-APP = "tests/integration/flower_apps/messages"
+APP = "tests/integration/site/flower_apps/messages"
 # Flower would report each run to its makers, and bytecode does not belong in a recording.
 VARIABLES = {
     "FLWR_TELEMETRY_ENABLED": "0",

@@ -2,7 +2,7 @@
 
 SeaweedFS runs behind the rules of AWS S3 and of Ceph, and the memory store must behave like AWS S3.
 So must a trial's folder, apart from ``NOT_IN_A_FOLDER``.
-The checks are those of ``gradsharding doctor``; ``tests/unit/store/checks/test_checks.py`` shows that
+The checks are those of ``gradsharding doctor``; ``tests/unit/shared/store/checks/test_checks.py`` shows that
 each can fail.
 
 To test another store too, set S3_CONTRACT_ENDPOINT, AWS credentials and, optionally,

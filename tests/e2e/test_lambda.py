@@ -27,7 +27,7 @@ CLIENTS, MIB, SHARDS, MEMORY_MIB, TIMEOUT = 4, 20, 4, 256, 120
 def task_root(tmp_path_factory):
     """The reducer's files with this environment's numpy, since the cluster may reach no registry.
 
-    tests/unit/platforms/aws_lambda tests the real package.
+    tests/unit/coordinator/platforms/aws_lambda tests the real package.
     """
     root = tmp_path_factory.mktemp("task")
     for name, body in reducer_files().items():

@@ -16,13 +16,13 @@ pytestmark = pytest.mark.skipif(sys.version_info >= (3, 13), reason="NumPy 1.26 
 ESSENTIAL = [
     "tests/golden/test_bits.py",
     "tests/unit/cli/test_options.py",
-    "tests/unit/client/test_compressing.py",
-    "tests/unit/client/test_masking.py",
-    "tests/unit/client/test_numpy.py",
+    "tests/unit/site/model_files/test_compressing.py",
+    "tests/unit/site/model_files/test_masking.py",
+    "tests/unit/site/frameworks/test_numpy.py",
     "tests/unit/reducer/kernels/test_client_kernels.py",
     "tests/unit/reducer/kernels/test_sign_kernels.py",
 ]
-BROAD = ["tests/unit/cli", "tests/unit/client", "tests/unit/reducer", "tests/unit/verification"]
+BROAD = ["tests/unit/cli", "tests/unit/site", "tests/unit/reducer", "tests/unit/tools/verification"]
 
 
 def minimum_versions():

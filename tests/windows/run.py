@@ -13,7 +13,7 @@ from ceph.packages import SetupError, output
 from windows.downloads import install_programs, unpacked
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-SITE_TESTS = ("tests/unit/client", "tests/integration/client")
+SITE_TESTS = ("tests/unit/site", "tests/integration/site")
 SITE_MARKERS = "not server and not framework and not soak"
 # With its own process IDs and mounts, the kernel removes all that the run leaves behind.
 ISOLATED = ("unshare", "--net", "--pid", "--mount-proc", "--kill-child")

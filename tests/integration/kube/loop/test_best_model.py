@@ -24,7 +24,7 @@ def evaluate(world, losses):
         evaluate_current_model(world.bucket, member, loss)
 
 
-@pytest.mark.soak  # tests/unit/evaluation and tests/simulation cover the logic.
+@pytest.mark.soak  # tests/unit/coordinator/evaluation and tests/simulation cover the logic.
 def test_status_and_pointer_compare_models_on_common_sites(world, training):
     goal = {"evaluation": {}, "best": {"metric": "loss", "mode": "Min"}}
     send_scores(world, 1, 0.5, "123")

@@ -1,7 +1,7 @@
 """The CPU time of a reducer, per byte that it transfers and per value that it decodes or quantizes.
 
 ``python -m benchmarks cpu_times`` measures the coefficients of ``XEON``, and
-``tests/unit/planning/test_calibration.py`` reports the values to set after a new measurement.
+``tests/unit/coordinator/planning/test_calibration.py`` reports the values to set after a new measurement.
 """
 
 from collections.abc import Mapping
