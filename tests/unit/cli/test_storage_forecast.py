@@ -9,7 +9,7 @@ from support.round_kit import upload
 from support.series_kit import series
 
 from gradsharding._tools.plans.storage import RoundBytes, series_storage, stored_sizes
-from gradsharding._tools.trials.disk_space import space_warning
+from gradsharding._tools.trials.trial import space_warning
 from gradsharding.api.series import parse_series
 
 MODEL = {"w": np.zeros(250_000, "f4")}

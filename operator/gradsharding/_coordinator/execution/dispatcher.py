@@ -9,7 +9,7 @@ Each reconciliation takes a ``snapshot``, reads the store, and passes the result
 ended invocations, and the snapshot carries that count: a shard whose invocation ended after the
 snapshot is neither invoked nor failed by that step.
 
-A shard has at most one task, and all shard state belongs to one ``PlanState``. A new digest cancels
+A shard has at most one task, and all shard state belongs to one ``_PlanState``. A new digest cancels
 the tasks, and results that still arrive for the old one are ignored. A shard's retries start over
 when its missing parts change, so ``backoffLimit`` limits only attempts without progress. The
 dispatcher never ends a round. It marks a shard as failed and sets ``changed``, and the next
@@ -25,10 +25,9 @@ import random
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
-from gradsharding._coordinator.execution.plan_state import PlanState
 from gradsharding._coordinator.execution.race import End, Entrant, race
 from gradsharding._coordinator.execution.retries import Limits, ShardState, after, terminal_failure
 from gradsharding._coordinator.execution.stall_clock import StallClock
@@ -71,6 +70,29 @@ Sign = Callable[[Plan, int, tuple[PlannedPart, ...], memory.Sizing], ReduceTask]
 """Builds a task with new URLs. Runs in a thread; raises StoreError or RoundFailed."""
 
 
+@dataclass(slots=True)
+class _PlanState:
+    """The invocations of the plan with this ``digest``, by shard."""
+
+    digest: str
+    pace: Pace
+    shards: dict[int, ShardState] = field(default_factory=dict)
+    tasks: dict[int, asyncio.Task[None]] = field(default_factory=dict)
+    results: dict[int, ReduceResult] = field(default_factory=dict)
+    ended: dict[int, int] = field(default_factory=dict)
+    """The round's count of ended invocations at the time when the shard's last one ended."""
+    wanted: frozenset[int] = frozenset()
+    """The shards that the last reconciliation requested. A suspended round requests none."""
+    duplicated: set[int] = field(default_factory=set)
+
+    def cancel_tasks(self) -> list[asyncio.Task[None]]:
+        """Cancel every task, and return them."""
+        tasks = list(self.tasks.values())
+        for task in tasks:
+            task.cancel()
+        return tasks
+
+
 class _NotInvoked(Unreachable):
     """This process could not prepare the invocation. It is retried, but is no function's attempt."""
 
@@ -109,7 +131,7 @@ class Dispatcher:
         self._slots = asyncio.Semaphore(limits.max_concurrency)
         self._preparing = asyncio.Lock()
         self._prepared = ""
-        self._current = PlanState("", Pace(limits.pauses.straggler_floor))
+        self._current = _PlanState("", Pace(limits.pauses.straggler_floor))
         self._stalls = StallClock(limits, self._monotonic())
         self._underway: set[asyncio.Task[None] | None] = set()
         self._queueing = 0
@@ -184,7 +206,7 @@ class Dispatcher:
         now = self._monotonic()
         if digest != self._current.digest:
             self._current.cancel_tasks()
-            self._current = PlanState(digest, Pace(self._limits.pauses.straggler_floor))
+            self._current = _PlanState(digest, Pace(self._limits.pauses.straggler_floor))
             self._stalls.restart(now)
         current = self._current
         current.wanted = frozenset(missing)
@@ -315,7 +337,7 @@ class Dispatcher:
     async def _call(
         self,
         plan: Plan,
-        owner: PlanState,
+        owner: _PlanState,
         shard: int,
         parts: tuple[PlannedPart, ...],
         max_sizing: memory.Sizing,

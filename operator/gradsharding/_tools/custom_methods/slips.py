@@ -6,16 +6,20 @@ so a finding is never an error, and a call that fails or does not return counts 
 
 import inspect
 import logging
+import sys
+import time
 import warnings
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from types import FrameType
+from typing import Any
 
 import numpy as np
 
 from gradsharding._tools.custom_methods.made_up import COLUMNS, Doubles, MadeUpRound
 from gradsharding._tools.custom_methods.method_file import running_user_code
-from gradsharding._tools.custom_methods.time_limit import OutOfTime, time_limit
 from gradsharding.errors import ModelWarning
 from gradsharding.errors.reason.warning_code import WarningCode
 from gradsharding_reducer.custom.declaration import NEEDS, CustomFunction, MethodError
@@ -58,6 +62,35 @@ _ZEROS = (
     "sharding. To find the sites that have changed anything, add the argument gram, and use "
     "np.diag(gram) > 0"
 )
+
+
+class _OutOfTime(BaseException):
+    """The time is up. Like KeyboardInterrupt, this passes the user's ``except Exception``."""
+
+
+@contextmanager
+def _time_limit(seconds: float, file: str) -> Iterator[None]:
+    """Raise _OutOfTime at the first line of ``file`` that this thread runs after ``seconds``.
+
+    A signal would reach only the main thread, and an abandoned thread would keep a core busy. A trace
+    function works in any thread, but cannot interrupt a single call into NumPy.
+    """
+    # CPU time, so that a busy machine gives the same warnings as an idle one.
+    deadline = time.thread_time() + seconds
+
+    def trace(frame: FrameType, _event: str, _argument: object) -> Any:
+        if frame.f_code.co_filename != file:
+            return None
+        if time.thread_time() > deadline:
+            raise _OutOfTime
+        return trace
+
+    debugger = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        yield
+    finally:
+        sys.settrace(debugger)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,10 +136,10 @@ def find_slips(
     ):
         try:
             slips.extend(_hidden_arguments(method))
-            with time_limit(seconds, declared.file):
+            with _time_limit(seconds, declared.file):
                 for round_ in _accepted_rounds(method):
                     slips.extend(_observed_slips(method, round_, user_orders_rows))
-        except OutOfTime:
+        except _OutOfTime:
             _log.info("stopped checking %s on made-up rounds after %g s", declared, seconds)
         except MethodError:
             return ()  # the file does not load, which the round reports as an error

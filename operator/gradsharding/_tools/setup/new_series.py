@@ -16,7 +16,9 @@ from gradsharding._coordinator.series.new_settings import (
     check_parameters,
 )
 from gradsharding._coordinator.series.ranking.best import usual_mode
+from gradsharding._coordinator.series.records import parse_record
 from gradsharding._shared.documents.config_limits import MAX_BYTES
+from gradsharding._shared.documents.keys import MANIFEST_SUFFIX, SERIES_SUFFIX
 from gradsharding._shared.secure.model_digest import model_digest
 from gradsharding._shared.store.endpoint import PATH, serves_all_aws_buckets
 from gradsharding._site.transport.connection.access import Access
@@ -35,11 +37,14 @@ from gradsharding._tools.setup.initial_model import (
     upload_initial_model,
     with_stored_name,
 )
-from gradsharding._tools.setup.marked_buffers import may_have_buffers, with_marked_buffers
-from gradsharding._tools.setup.used_prefix import holds_same_series
+from gradsharding._tools.setup.marked_buffers import (
+    may_have_buffers,
+    read_document,
+    with_marked_buffers,
+)
 from gradsharding.api.sections import quantization_of
 from gradsharding.api.secure import SecureAggregation
-from gradsharding.api.series import load_series
+from gradsharding.api.series import SeriesSpec, load_series
 from gradsharding.api.series_template import SeriesTemplate, default_name
 from gradsharding.errors import ModelWarning, ResourceError, UpdateError
 from gradsharding.formats import TensorEntry, quoted
@@ -150,7 +155,7 @@ def init_series(
                 settings = marked
                 slips += left_out
             series = load_series(settings.render(), "the new series")
-            if is_new_file and not holds_same_series(store, series):
+            if is_new_file and not _holds_same_series(store, series):
                 check_parameters(series, wanted.parameters)
                 check_buffers(series, tensors)
                 check_integers(series, tensors)
@@ -331,3 +336,34 @@ def _write_new(file: Path, text: bytes) -> None:
     except BaseException:
         file.unlink(missing_ok=True)
         raise
+
+
+def _holds_same_series(store: Access, series: SeriesSpec) -> bool:
+    """Return whether the series has begun. Raises UsageError if it had other settings.
+
+    The new file would resume that series, and take over its models and updates.
+    """
+    assert series.pointer is not None
+    pointer = read_document(store, series.pointer.key)
+    number = pointer.get("round")
+    if not isinstance(number, int):
+        number = series.first_round
+    record = parse_record(read_document(store, series.output_key(number) + SERIES_SUFFIX))
+    if not pointer and record is None:
+        return False
+    is_same = {"rounds": pointer.get("rounds", series.last_round) == series.last_round}
+    if record is not None:
+        digest = series.round(number, record.before).digest()
+        is_same["aggregation or name"] = record.digest == digest and not record.conflict(series)
+        is_same["trainerSettings"] = record.trainer_settings == series.trainer_settings
+        last_ended = number if record.before is None else record.before
+        manifest = read_document(store, series.output_key(last_ended) + MANIFEST_SUFFIX)
+        if manifest and series.sampling is None:
+            is_same["members"] = set(manifest.get("members") or ()) == set(series.trainer_names)
+    if different := [name for name in is_same if not is_same[name]]:
+        raise UsageError(
+            f"{series.pointer.bucket}/{series.pointer.key} belongs to a series that has begun with "
+            f"other settings ({', '.join(different)}). For a new series, choose another prefix. To "
+            "continue that one, run its own file, or repeat the options that created it."
+        )
+    return True

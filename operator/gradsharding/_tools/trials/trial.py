@@ -9,8 +9,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from gradsharding._shared.abbreviation import format_bytes
+from gradsharding._shared.documents.evaluation import read_record, record_key
+from gradsharding._shared.documents.keys import ROUND_STORE_SUFFIX
+from gradsharding._shared.store import Bucket
 from gradsharding._site.transport.connection.store import Store
-from gradsharding._tools.plans.storage import stored_sizes
+from gradsharding._tools.plans.storage import RoundBytes, series_storage, stored_sizes
+from gradsharding._tools.reports.report import SeriesReport
 from gradsharding._tools.running.series_loop import ServeSites
 from gradsharding._tools.session.custom_method import method_slips
 from gradsharding._tools.session.inviter import Inviter
@@ -20,8 +25,6 @@ from gradsharding._tools.session.series_file import SeriesFile
 from gradsharding._tools.trials.checks import check_job
 from gradsharding._tools.trials.creating import create_series
 from gradsharding._tools.trials.custom_method import write_method
-from gradsharding._tools.trials.deadlines import restart_deadlines
-from gradsharding._tools.trials.disk_space import space_warning
 from gradsharding._tools.trials.events import Edited, OnEvent, Polled, Started, Warned
 from gradsharding._tools.trials.fingerprints.changes import adopt_functions, refuse_outdated_results
 from gradsharding._tools.trials.fingerprints.of_job import job_fingerprints
@@ -191,3 +194,41 @@ def _early_warnings(folder: TrialFolder, runtime: Runtime) -> Iterator[str]:
     aggregation = first.aggregation
     for warning in momentum_warnings(aggregation.method, aggregation.parameters):
         yield warning.message
+
+
+def restart_deadlines(bucket: Bucket, series: SeriesSpec, report: SeriesReport, now: float) -> None:
+    """Give the open round and evaluations their full time again. No runner may be running.
+
+    A real series keeps its deadlines, because its sites work on while the runner is down. The sites
+    of a trial stop with it.
+    """
+    current = report.latest
+    if current.state == "Open":
+        stored = bucket.list(current.key + ROUND_STORE_SUFFIX)
+        bucket.delete([info.key for info in stored if info.key.endswith("/deadline.json")])
+    assert series.pointer is not None
+    open_models = [model.round for model in report.evaluations if model.frozen_at is None]
+    for number in open_models:
+        record = read_record(bucket, series.pointer.key, number)
+        if record is not None:
+            reopened = replace(record, opened=now)
+            bucket.put(record_key(series.pointer.key, number), reopened.to_json())
+
+
+def space_warning(series: SeriesSpec, sizes: RoundBytes, done: int, free: int) -> str | None:
+    """Return a warning if the rounds after the first ``done`` need more than ``free`` bytes."""
+    final = series_storage(series, sizes)
+    if "series_bytes" not in final:
+        return None
+    growth = final["series_bytes"] - series_storage(series, sizes, done)["series_bytes"]
+    per_round = final["round_bytes"]
+    # Retention deletes an old round only after a new one is complete.
+    needed = min(growth + per_round, (series.rounds - done) * per_round)
+    if needed <= free:
+        return None
+    return (
+        f"this trial needs about {format_bytes(needed)} more disk space, but only "
+        f"{format_bytes(free)} is free. Set spec.retention in its series.yaml, or start again "
+        "with --overwrite and --keep-updates 1 (deletes old updates), --keep-rounds 2 (old models "
+        "too) or fewer --rounds"
+    )

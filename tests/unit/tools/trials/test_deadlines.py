@@ -15,7 +15,7 @@ from gradsharding._shared.documents.evaluation import (
 )
 from gradsharding._tools.reports.evaluations import EvaluationSummary
 from gradsharding._tools.reports.report import RoundSummary, SeriesReport
-from gradsharding._tools.trials.deadlines import restart_deadlines
+from gradsharding._tools.trials.trial import restart_deadlines
 
 POINTER = "trial/latest.json"
 

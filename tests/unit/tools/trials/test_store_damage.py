@@ -8,7 +8,7 @@ from support.memory_store import MemoryStore
 
 from gradsharding._tools.trials.folder import TrialFolder
 from gradsharding._tools.trials.job import BUCKET
-from gradsharding._tools.trials.store_damage import DamageCheck
+from gradsharding._tools.trials.server_store import DamageCheck
 from gradsharding.errors import StoreUnreachable
 
 NOT_FOUND = "http://127.0.0.1:12243/4,334dd3441f?readDeleted=true: 404 Not Found: not found"

@@ -10,7 +10,7 @@ from support.inline_platform import InlinePlatform
 from support.round_fixtures import bucket, store
 from support.round_kit import OUTPUT, PREFIX, make_round, run, spec, upload
 
-from gradsharding._tools.verification.chunks import CHUNK_ELEMENTS
+from gradsharding._tools.verification.comparison import CHUNK_ELEMENTS
 from gradsharding._tools.verification.verify import verify
 from gradsharding._tools.verification.workers import READS_AHEAD, Workers
 from gradsharding_reducer.task import Run

@@ -9,14 +9,13 @@ import os
 import socket
 import time
 from collections.abc import Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from importlib.util import find_spec
 from typing import Any
 
 from gradsharding._coordinator.planning.sizing.task_size import oversized_remedy
 from gradsharding._coordinator.platforms.aws_lambda.clients import SharedClient, SharedClients
 from gradsharding._coordinator.platforms.aws_lambda.commands import UpdateCommands
-from gradsharding._coordinator.platforms.aws_lambda.open_files import raise_open_file_limit
 from gradsharding._coordinator.platforms.aws_lambda.quota import ObservedQuota
 from gradsharding._coordinator.platforms.aws_lambda.readiness import (
     Readiness,
@@ -60,6 +59,9 @@ POOL_CONNECTIONS = 1000
 CONNECT_SECONDS = 10.0
 KEEPALIVE_SECONDS = 60
 """The idle time before TCP keepalive probes start. AWS NAT gateways drop a connection at 350 s."""
+
+_WANTED_OPEN_FILES = 10_240
+"""The most that macOS grants, and ten times Lambda's default concurrency."""
 
 
 class LambdaPlatform:
@@ -220,7 +222,7 @@ class LambdaPlatform:
                 Reason.PLATFORM_UNAVAILABLE,
                 "boto3 is not installed: run pip install '.[lambda]' in the checkout",
             )
-        raise_open_file_limit()
+        _raise_open_file_limit()
         with self._errors("lambda:GetFunctionConfiguration"):
             return connect(
                 self._region,
@@ -367,3 +369,17 @@ def unqualified(function: str) -> str:
     """Strip the version or alias from a function name or ARN."""
     fields = function.split(":")
     return ":".join(fields[:7]) if fields[0] == "arn" else fields[0]
+
+
+def _raise_open_file_limit() -> None:
+    """Make room for one connection per running function, as far as the hard limit allows.
+
+    The soft limit is often 256 or 1,024, and further shards would fail to connect.
+    """
+    import resource  # Windows lacks it, and can still deploy a function
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    allowed = _WANTED_OPEN_FILES if hard == resource.RLIM_INFINITY else min(_WANTED_OPEN_FILES, hard)
+    if soft != resource.RLIM_INFINITY and soft < allowed:
+        with suppress(OSError, ValueError):  # a sandbox may forbid it, and narrow rounds still work
+            resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))

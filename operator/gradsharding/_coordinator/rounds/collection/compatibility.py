@@ -28,7 +28,6 @@ from gradsharding._coordinator.rounds.collection.frozen_weights import (
     reject_other_frozen,
 )
 from gradsharding._coordinator.rounds.collection.magnitudes import reject_by_magnitude
-from gradsharding._coordinator.rounds.collection.rounded import rounding_warnings
 from gradsharding._coordinator.rounds.collection.site_settings import (
     mark_warnings,
     reject_other_settings,
@@ -36,12 +35,20 @@ from gradsharding._coordinator.rounds.collection.site_settings import (
 )
 from gradsharding._shared.documents.keys import prefix_of
 from gradsharding.api.aggregation import EXPLICIT
-from gradsharding.errors import UpdateError
+from gradsharding.errors import ModelWarning, UpdateError
+from gradsharding.errors.reason import WarningCode
 from gradsharding.errors.reason.rejection_code import OUTVOTED, RejectionCode
 from gradsharding.formats.names import has_library_name, name_of
+from gradsharding.formats.precision import rounds_values
+from gradsharding.formats.tensor_roles import statistics
 from gradsharding_reducer.task import WEIGHTS
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+    from gradsharding._coordinator.rounds.collection.agreement import ContentRules
+    from gradsharding._coordinator.rounds.collection.collected import Update
     from gradsharding._coordinator.rounds.collection.expected_model import ExpectedModel
     from gradsharding_reducer.task import Span
 
@@ -164,7 +171,7 @@ def match_updates(
         *content_warnings(updates, content, wanted.name),
         *expected.warnings(layout, updates),
         *frozen_warnings(updates, wanted.name),
-        *rounding_warnings(layout, updates, content),
+        *_rounding_warnings(layout, updates, content),
         *settings_warnings((wanted.name(update.key), update.settings) for update in updates),
         *mark_warnings(settings, weighs_counts=weighs_counts),
     )
@@ -225,3 +232,34 @@ def _fits(layout: TensorLayout, updates: Sequence[Update]) -> dict[str, Located 
                 known[identity] = str(error)
         fits[update.key] = known[identity]
     return fits
+
+
+def _rounding_warnings(
+    layout: TensorLayout, updates: Sequence[Update], rules: ContentRules
+) -> Iterator[ModelWarning]:
+    """Yield a warning if the round would take the rounding of its base for training."""
+    if not rules.has_base or rules.content != WEIGHTS:
+        return
+    not_stepped = statistics(tensor.name for tensor in layout.tensors)
+    base = {
+        tensor.name: tensor.dtype for tensor in layout.combined if tensor.name not in not_stepped
+    }
+    # Updates with equal tensors share one tuple, which is checked once.
+    distinct = {id(update.header.tensors): update.header.tensors for update in updates}
+    pairs = {
+        (tensor.dtype, base[tensor.name])
+        for tensors in distinct.values()
+        for tensor in tensors
+        if tensor.name in base and rounds_values(tensor.dtype, base[tensor.name])
+    }
+    if not pairs:
+        return
+    dtype, original = min(pairs)
+    # It names no update, so that it is the same in every round and a series prints it once.
+    yield ModelWarning(
+        WarningCode.ROUNDED_WEIGHTS,
+        f"updates hold {dtype} weights, but the base model is {original}, so their rounding error "
+        "counts as training, and a server optimizer moves even frozen weights. Send deltas, as a "
+        f"series with spec.compression does, or train in {original}. An up-to-date site of a "
+        "series corrects this itself, unless its downloaded model is overwritten or deleted",
+    )

@@ -2,6 +2,6 @@
 
 Start with ``maintenance``, which does a bounded piece of this work in each step. ``prune_queue``
 orders the expired rounds, and ``retention`` deletes the files of one. ``last_best`` protects the
-best model from edits, and ``pending_writes`` lets both work in a full store. ``absence`` and
-``versions`` have the warnings.
+best model from edits, and ``pending_writes`` lets both work in a full store. ``absence`` warns
+about members.
 """

@@ -26,7 +26,6 @@ from gradsharding._coordinator.series.housekeeping.retention import (
     RankingInDoubt,
     UpdatePruner,
 )
-from gradsharding._coordinator.series.housekeeping.versions import version_warnings
 from gradsharding._coordinator.series.prefix_owner import PrefixOwners
 from gradsharding._coordinator.series.progress import SeriesProgress
 from gradsharding._coordinator.series.ranking.ranker import Ranker
@@ -40,7 +39,7 @@ from gradsharding._coordinator.series.summary import (
 )
 from gradsharding._shared.documents.manifest import Manifest
 from gradsharding._shared.store import Bucket
-from gradsharding.api.series import RetentionSpec, SeriesSpec
+from gradsharding.api.series import NUMBER, RetentionSpec, SeriesSpec
 from gradsharding.errors import (
     ModelWarning,
     ResourceError,
@@ -53,6 +52,9 @@ from gradsharding.errors.reason import WarningCode
 _log = logging.getLogger("gradsharding.series")
 
 _AFTER_END = "and a finished series retries only if you repeat run, or edit its spec in a cluster"
+
+_UNVERSIONED = (None, "null")
+"""An object that is written while versioning is suspended has the version "null"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,7 +270,7 @@ class Maintenance:
                 self._metrics = manifest.metric_means
                 self._coverage = manifest.partial_coverage
                 self._member_coverage = member_coverage(manifest)
-                self._version_warnings = version_warnings(series, manifest)
+                self._version_warnings = _version_warnings(series, manifest)
                 self._commit = commit_of(manifest)
                 self._kept.append(number)
             self._read = range(self._read.start, number + 1)
@@ -345,3 +347,18 @@ class Maintenance:
                 pending,
             )
         self._queue.expire(end, has_ended)
+
+
+def _version_warnings(series: SeriesSpec, manifest: Manifest) -> list[ModelWarning]:
+    """Warn if a series with retention has aggregated updates that have versions."""
+    rows = manifest.document.get("participants", ())
+    if series.retention is None or all(row.get("version_id") in _UNVERSIONED for row in rows):
+        return []
+    updates = series.template["updates"]
+    prefix = updates["prefix"].partition(NUMBER)[0]
+    message = (
+        f"bucket {updates['bucket']!r} is versioned, so what retention deletes takes up space until "
+        "a lifecycle rule removes it. Unless you have one, add a NoncurrentVersionExpiration for "
+        f"the prefix {prefix!r}, longer than your longest round"
+    )
+    return [ModelWarning(WarningCode.VERSIONS_KEPT, message)]

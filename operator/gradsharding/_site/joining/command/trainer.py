@@ -4,11 +4,12 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import floor
 from pathlib import Path
 
 from gradsharding._shared.abbreviation import format_bytes
 from gradsharding._shared.documents.status_notice import SiteState
-from gradsharding._site.joining.command.environment import trainer_environment
+from gradsharding._site.federation.assignment import Assignment
 from gradsharding._site.joining.command.process import describe_status, run_trainer
 from gradsharding._site.joining.command.run_files import RunFiles, TrainingFiles
 from gradsharding._site.joining.command.trainer_output import read_evaluation, read_metrics
@@ -112,3 +113,25 @@ def _lack_of_space(folder: Path, model: Model | None) -> str:
         f"; {folder} has only {format_bytes(free)} free, "
         f"and an update of the whole model needs {format_bytes(model.bytes)}"
     )
+
+
+def trainer_environment(assignment: Assignment, files: RunFiles) -> dict[str, str]:
+    """Return the variables that describe a round. Only ``assignment`` comes from the coordinator."""
+    deadline = assignment.deadline
+    return {
+        "GRADSHARDING_MODEL": _absolute(assignment.model),
+        "GRADSHARDING_MODEL_DIR": _absolute(assignment.config_folder),
+        "GRADSHARDING_UPDATE": _absolute(files.update),
+        "GRADSHARDING_METRICS": _absolute(files.metrics),
+        "GRADSHARDING_SETTINGS": _absolute(files.settings),
+        "GRADSHARDING_ROUND": str(assignment.round),
+        "GRADSHARDING_ROUNDS": str(assignment.rounds),
+        "GRADSHARDING_CONTENT": assignment.content,
+        "GRADSHARDING_DEADLINE": "" if deadline is None else str(floor(deadline)),
+        "GRADSHARDING_RESET_STATE": "1" if assignment.reset_state else "",
+    }
+
+
+def _absolute(path: Path | None) -> str:
+    # Trainers such as Hydra's change their working directory.
+    return "" if path is None else str(path.absolute())

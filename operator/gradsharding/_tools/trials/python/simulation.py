@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from gradsharding._shared.abbreviation import abbreviate
+from gradsharding._shared.documents.site_values import NORM
 from gradsharding._site.joining.functions import Evaluate, Score, Train
 from gradsharding._site.joining.weights import as_arrays
 from gradsharding._tools.reports.left_out import exclusion_warning
@@ -21,7 +22,6 @@ from gradsharding._tools.trials.events import Event, Polled, Warned
 from gradsharding._tools.trials.folder import TrialFolder
 from gradsharding._tools.trials.job import BUCKET, EVALUATOR, NO_DEADLINE, PREFIX, Job
 from gradsharding._tools.trials.python import arguments
-from gradsharding._tools.trials.python.history import Row, history_rows, site_rows
 from gradsharding._tools.trials.trial import run_trial
 from gradsharding.api.series_template import SeriesTemplate
 from gradsharding.formats.metadata.buffers import mark_in
@@ -35,6 +35,8 @@ _WATCHED_POLL_SECONDS = 2.0
 
 _UNWATCHED_POLL_SECONDS = 5.0
 """Without ``progress``, the store is read only to notice a stalled round."""
+
+Row = dict[str, int | float | str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +65,7 @@ class Trial:
     @property
     def site_history(self) -> list[Row]:
         """A flat dict per `round` and `site`: `train_NAME`, `test_NAME` and, if measured, `norm`."""
-        return site_rows(self.report)
+        return _site_rows(self.report)
 
 
 def simulate(
@@ -224,7 +226,7 @@ def simulate(
     _warn_of_skipped_rounds(results.report)
     if exclusions := exclusion_warning(results.report.rounds):
         _log.warning("%s: %s", folder.path, exclusions)
-    history = history_rows(results.report)
+    history = _history_rows(results.report)
     function = job.series.custom
     return Trial(
         directory=folder.path,
@@ -301,7 +303,37 @@ class _Listener:
             case Warned(message):
                 _log.warning(arguments.without_flags(message))
             case Polled(snapshot) if self._progress is not None:
-                history = [row for row in history_rows(snapshot.report) if row["state"] != "Open"]
+                history = [row for row in _history_rows(snapshot.report) if row["state"] != "Open"]
                 if history != self._history:
                     self._history = history
                     self._progress(history)
+
+
+def _history_rows(report: SeriesReport) -> list[Row]:
+    """Return one row per round, after one for the initial model if that was scored."""
+    rows: dict[int, Row] = {}
+    for summary in report.rounds:
+        state = "Discarded" if summary.discarded else summary.state
+        row: Row = {"round": summary.round, "state": state, "sites": summary.used}
+        for name, mean in summary.metrics.items():
+            row[f"train_{name}"] = mean
+        rows[summary.round] = row
+    for evaluation in report.evaluations:
+        number = evaluation.round
+        row = rows.setdefault(number, {"round": number, "state": "Initial", "sites": 0})
+        for name, metric in evaluation.metrics.items():
+            row[f"test_{name}"] = metric.mean
+    return [rows[number] for number in sorted(rows)]
+
+
+def _site_rows(report: SeriesReport) -> list[Row]:
+    """Return one row per round and site, with the names of ``_history_rows``."""
+    training = [(one.round, "train", one.sites) for one in report.rounds if not one.discarded]
+    scores = [(one.round, "test", one.metrics) for one in report.evaluations if not one.discarded]
+    rows: dict[tuple[int, str], Row] = {}
+    for number, kind, metrics in training + scores:
+        for name, metric in metrics.items():
+            column = "norm" if name == NORM else f"{kind}_{name}"
+            for site, value in metric.sites.items():
+                rows.setdefault((number, site), {"round": number, "site": site})[column] = value
+    return [rows[key] for key in sorted(rows)]

@@ -20,7 +20,7 @@ from gradsharding._shared.secure.model_digest import model_digest
 from gradsharding._shared.secure.phases import Phase, ProtocolError
 from gradsharding._site.federation.assignment import shared_values
 from gradsharding._site.federation.secure.ledger import Ledger
-from gradsharding._site.joining.command.environment import trainer_environment
+from gradsharding._site.joining.command.trainer import trainer_environment
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.cli import main
 from gradsharding.client import Assignment, TooLate

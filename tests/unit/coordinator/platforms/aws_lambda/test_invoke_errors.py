@@ -48,7 +48,7 @@ def ends():
 
 
 def test_only_errors_about_the_request_cost_an_attempt(ends):
-    """If a newer botocore fails this test, add its error to ``start_errors.py``."""
+    """If a newer botocore fails this test, add its error to ``errors.py``."""
     counted = {code for code, end in ends.items() if isinstance(end, FunctionFailed)}
     assert counted == ABOUT_THE_REQUEST
 
