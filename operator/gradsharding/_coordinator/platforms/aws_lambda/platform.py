@@ -379,7 +379,9 @@ def _raise_open_file_limit() -> None:
     import resource  # Windows lacks it, and can still deploy a function
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    allowed = _WANTED_OPEN_FILES if hard == resource.RLIM_INFINITY else min(_WANTED_OPEN_FILES, hard)
+    allowed = (
+        _WANTED_OPEN_FILES if hard == resource.RLIM_INFINITY else min(_WANTED_OPEN_FILES, hard)
+    )
     if soft != resource.RLIM_INFINITY and soft < allowed:
         with suppress(OSError, ValueError):  # a sandbox may forbid it, and narrow rounds still work
             resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))

@@ -17,14 +17,10 @@ from gradsharding._coordinator.planning.inputs.metrics import MemberCoverage, me
 from gradsharding._coordinator.rounds.results import committed_manifest
 from gradsharding._coordinator.series.history_limits import DEFAULT_LIMITS, HistoryLimits
 from gradsharding._coordinator.series.housekeeping.absence import AbsenceTracker
-from gradsharding._coordinator.series.housekeeping.last_best import LastBest
 from gradsharding._coordinator.series.housekeeping.pending_writes import PendingWrites
-from gradsharding._coordinator.series.housekeeping.prune_queue import PruneQueue
+from gradsharding._coordinator.series.housekeeping.pruning import Pruning
 from gradsharding._coordinator.series.housekeeping.retention import (
-    KeptModels,
-    Pruner,
     RankingInDoubt,
-    UpdatePruner,
 )
 from gradsharding._coordinator.series.prefix_owner import PrefixOwners
 from gradsharding._coordinator.series.progress import SeriesProgress
@@ -39,7 +35,7 @@ from gradsharding._coordinator.series.summary import (
 )
 from gradsharding._shared.documents.manifest import Manifest
 from gradsharding._shared.store import Bucket
-from gradsharding.api.series import NUMBER, RetentionSpec, SeriesSpec
+from gradsharding.api.series import NUMBER, SeriesSpec
 from gradsharding.errors import (
     ModelWarning,
     ResourceError,
@@ -93,12 +89,16 @@ class Maintenance:
         self._ranker = ranker or Ranker(series, output, home, limits)
         self._owners = PrefixOwners(series, updates)
         self._writes = writes or PendingWrites(output)
-        self._pruner = Pruner(series, updates, output, self._owners, home, self._writes)
-        self._update_pruner = UpdatePruner(
-            series, updates, output, self._owners, home, self._writes
+        self._pruning = Pruning(
+            series,
+            updates,
+            output,
+            home,
+            ranker=self._ranker,
+            owners=self._owners,
+            writes=self._writes,
+            batch=limits.prune_batch,
         )
-        self._retention = series.retention or RetentionSpec()
-        self._last_best = LastBest(series, self._writes)
         self._is_behind = False
         self._has_outage = False
         self._has_resumed = False
@@ -121,18 +121,9 @@ class Maintenance:
         """The latest rounds, whose manifests have been read."""
         self._commit = ""
         """Identifies the manifest of the newest successful round."""
-        self._kept: deque[int] = deque(
-            maxlen=self._retention.rounds or self._retention.updates or 1
-        )
+        self._kept: deque[int] = deque(maxlen=self._pruning.kept_rounds)
         """The newest successful rounds."""
-        self._planned_for: object = None
-        """The position of the series and of its evaluations when work was queued."""
-        self._queue = PruneQueue(
-            series, self._pruner, self._ranker.confirms_loss, self._limits.prune_batch
-        )
-        self._update_queue = PruneQueue(
-            series, self._update_pruner, self._ranker.confirms_loss, self._limits.prune_batch
-        )
+        self._pruning.reset()
         self._saved_at: tuple[int, bool] | None = None
         """The last successful round at the last summary, and whether the series had ended."""
 
@@ -180,11 +171,10 @@ class Maintenance:
                 self._advance_ranking(last, self._limits.piece)
             else:
                 self.rank(last)
-            problems = self._ranker.problems  # such a record may rank the best model
-            can_prune = is_read and not self._is_replaying and not problems
-            if last is not None and can_prune:
-                self._prune(last, has_ended, offered)
-            has_unpruned = can_prune and (self._queue.has_work or self._update_queue.has_work)
+            problems = self._ranker.problems
+            has_unpruned = last is not None and self._prune_if_safe(
+                last, is_read, has_ended, offered
+            )
             # One more step follows a replay, to put its result into the pointer.
             is_ranking = was_replaying or self._is_replaying
             self.has_housekeeping = is_ranking or not is_read or has_unpruned
@@ -202,8 +192,7 @@ class Maintenance:
         else:
             self._is_behind = False
             self._has_outage = False
-            failures = self._queue.warnings(outlook) or self._update_queue.warnings(outlook)
-            warnings = failures or list(self._save_warnings)
+            warnings = self._pruning.warnings(outlook) or list(self._save_warnings)
         warnings += [*self._ranking_warnings, *self._owners.warnings, *self._absence.warnings()]
         warnings += self._version_warnings
         return SeriesStanding(
@@ -219,8 +208,7 @@ class Maintenance:
         self._resume(last)
         is_read = self._read_latest(last)
         self._advance_ranking(last, self._limits.piece)
-        if is_read and not self._is_replaying and not self._ranker.problems:
-            self._prune(last, False, offered)
+        self._prune_if_safe(last, is_read, False, offered)
         self._writes.flush()  # as early as possible, since a restart forgets them
 
     def _resume(self, last: int | None) -> None:
@@ -228,10 +216,7 @@ class Maintenance:
         if not self._has_resumed and last is not None and is_long(self._series, last, self._limits):
             stored = read_summary(self._series, self._output)
             try:
-                if stored.retention is not None:
-                    self._queue.restore(stored.retention)
-                if stored.updates is not None:
-                    self._update_queue.restore(stored.updates)
+                self._pruning.restore(stored)
                 if stored.ranking is not None:
                     self._ranker.restore(stored.ranking)
             except (LookupError, TypeError, ValueError, StoreRefused) as error:
@@ -241,7 +226,7 @@ class Maintenance:
     def _save(self, last: int, has_ended: bool) -> None:
         if not is_long(self._series, last, self._limits) or last not in self._kept:
             return
-        summary = Summary(self._ranker.state(), self._queue.state(), self._update_queue.state())
+        summary = Summary(self._ranker.state(), *self._pruning.state())
         self._save_warnings = []
         try:
             write_summary(self._series, self._output, last, self._commit, summary)
@@ -270,7 +255,7 @@ class Maintenance:
                 self._metrics = manifest.metric_means
                 self._coverage = manifest.partial_coverage
                 self._member_coverage = member_coverage(manifest)
-                self._version_warnings = _version_warnings(series, manifest)
+                self._version_warnings = _warnings_of_versions(series, manifest)
                 self._commit = commit_of(manifest)
                 self._kept.append(number)
             self._read = range(self._read.start, number + 1)
@@ -289,67 +274,26 @@ class Maintenance:
             return None
         return committed_manifest(self._output, self._series.output_key(number))
 
-    def _prune(self, last: int, has_ended: bool, offered: str | None) -> None:
-        position = (last, has_ended, self._ranker.first_pending, offered, self._ranker.models)
+    def _prune_if_safe(
+        self, last: int, is_read: bool, has_ended: bool, offered: str | None
+    ) -> bool:
+        """Prune one batch if the kept rounds and the best model are known.
+
+        Returns whether there is more to prune.
+        """
+        # A record with a problem may rank the best model.
+        if not is_read or self._is_replaying or self._ranker.problems:
+            return False
         try:
-            if self._planned_for != position:
-                self._plan(last, has_ended, offered)
-                self._planned_for = position
-            self._update_queue.prune()
-            self._queue.prune()
+            self._pruning.prune(last, self._kept, has_ended, offered)
         except RankingInDoubt as model:
             _log.info("series %s: ranking again before deleting %s", self._series.name, model)
             self._is_replaying = True
             self._best = None
-
-    def _plan(self, last: int, has_ended: bool, offered: str | None) -> None:
-        """Queue the work that follows from the manifests read so far."""
-        best = self._ranker.tracker.best
-        is_unranked = self._series.best is not None and best is None
-        keys = self._ranker.models.union([offered] if offered else [])
-        if self._series.retention is not None:
-            self._last_best.save(self._ranker.tracker.kept)
-            keys |= self._last_best.spared()
-            keys |= self._unscored_models()
-        self._queue.keep(KeptModels(keys, former=best is None, every=is_unranked))
-        updates = self._retention.updates
-        fewest = updates or self._retention.rounds
-        if fewest is None or len(self._kept) < fewest:
-            return
-        if self._kept[-1] != last or self._output.stat(self._series.output_key(last)) is None:
-            # The user may need the older models to recover.
-            _log.debug(
-                "series %s: retention waits for the missing output of round %d",
-                self._series.name,
-                last,
-            )
-            return
-        if updates is not None:
-            self._update_queue.expire(self._kept[-updates], has_ended)
-        if len(self._kept) == self._retention.rounds:
-            self._expire_rounds(has_ended)
-
-    def _unscored_models(self) -> set[str]:
-        """Return the keys of the last ``retention.rounds`` expired models that have no score."""
-        expired = [number for number in self._ranker.tracker.unscored if number not in self._kept]
-        latest = expired[::-1][: self._retention.rounds]
-        return {self._series.output_key(number) for number in latest}
-
-    def _expire_rounds(self, has_ended: bool) -> None:
-        first = self._series.first_round
-        # A model that is not ranked yet may turn out to be the best.
-        pending = self._ranker.first_pending
-        end = self._kept[0] if pending is None else max(first, min(self._kept[0], pending))
-        if end < self._kept[0]:
-            _log.debug(
-                "series %s: retention waits for the evaluation of model %s",
-                self._series.name,
-                pending,
-            )
-        self._queue.expire(end, has_ended)
+        return self._pruning.has_work
 
 
-def _version_warnings(series: SeriesSpec, manifest: Manifest) -> list[ModelWarning]:
+def _warnings_of_versions(series: SeriesSpec, manifest: Manifest) -> list[ModelWarning]:
     """Warn if a series with retention has aggregated updates that have versions."""
     rows = manifest.document.get("participants", ())
     if series.retention is None or all(row.get("version_id") in _UNVERSIONED for row in rows):
