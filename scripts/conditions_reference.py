@@ -1,4 +1,4 @@
-"""Generate the reason lists in docs/reference from ``gradsharding.reason``.
+"""Generate the reason lists in docs/reference from ``gradsharding.errors.reason``.
 
 The text around the lists is written by hand.
 """

@@ -26,12 +26,12 @@ from gradsharding._site.transport.objects import receiving
 from gradsharding.api.spec import parse_round
 
 THREADED_MODULES = (
-    "threads",
-    "series.stepping.step",
-    "client.secure.entered_round",
-    "client.secure.dropout_notice",
-    "client.series.access.renewal",
-    "client.series.status_sender",
+    "_shared.threads",
+    "_coordinator.series.stepping.step",
+    "_site.federation.secure.entered_round",
+    "_site.federation.secure.dropout_notice",
+    "_site.federation.access.renewal",
+    "_site.federation.status_sender",
 )
 """These start threads that wait, or hold a lock during a request."""
 
@@ -121,9 +121,8 @@ def scheduled_threads(world):
         _rebind_clocks(patch, RoundOptions, Dispatcher, UpdateUrls, PollSchedule)
         patch.setattr(Round, "reconcile", attended(Round.reconcile))
         patch.setattr(Collection, "peek", attended(Collection.peek))
-        patch.setattr(
-            "gradsharding._tools.running.rounds.preflight", _nothing
-        )  # it races real threads
+        # It races real threads.
+        patch.setattr("gradsharding._tools.running.rounds.preflight", _nothing)
         patch.setattr(
             "gradsharding._tools.running.series.SeriesSession", lambda *_, **__: runner().session
         )

@@ -117,9 +117,20 @@ class Workload:
         }
 
 
+_PRELOADED = (
+    "_site.transport",
+    "_site.federation",
+    "_site.in_process",
+    "_site.model_files",
+    "formats",
+    "_coordinator.platforms.local",
+    "_shared.store.checks",
+)
+
+
 def _preload() -> None:
     """Import the modules that each process would otherwise import on first use."""
-    for name in ("client", "model_files", "formats", "platforms.local", "store.checks"):
+    for name in _PRELOADED:
         package = import_module(f"gradsharding.{name}")
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             import_module(module.name)

@@ -9,9 +9,11 @@ import json
 import sys
 from typing import Any
 
-from gradsharding._tools.reports import outliers
-from gradsharding._tools.reports.evaluations import site_metric
-from gradsharding.sdk import Outlier, RoundSummary
+from gradsharding.sdk import Outlier, RoundSummary, SiteMetric
+
+# Revisions keep these internal modules in different places.
+outliers = sys.modules[Outlier.__module__]
+site_metric = sys.modules[SiteMetric.__module__].site_metric
 
 MODES = {"loss": "Min", "accuracy": "Max"}
 

@@ -8,7 +8,7 @@ SHARED = (
     "gradsharding_reducer.decoding",
     "gradsharding_reducer.methods.folds",
     "gradsharding_reducer.kernels.",
-    "gradsharding.model_files",
+    "gradsharding._site.model_files",
 )
 
 

@@ -208,6 +208,8 @@ def test_context_covers_every_argument():
 
 
 def test_plain_rounds_can_read_rosters_without_cryptography():
-    modules = ", ".join(f"gradsharding.secure.{name}" for name in ("roster", "phases", "context"))
+    modules = ", ".join(
+        f"gradsharding._shared.secure.{name}" for name in ("roster", "phases", "context")
+    )
     code = f"import sys, {modules}; print({{'cryptography', 'numpy'}} & set(sys.modules))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
