@@ -18,8 +18,7 @@ For both:
 - ``api.pointer``: the state that a series announces.
 - ``errors``: the exceptions.
 
-``cli`` and ``kube`` are the two programs. The folders that start with an underscore hold the rest,
-which is internal: CONTRIBUTING.md has a map.
+The other modules are internal. CONTRIBUTING.md has a map of them.
 """
 
 from gradsharding_reducer import __version__

@@ -90,6 +90,31 @@ def test_no_imports_of_unsafe_serializers(imports):
     )
 
 
+def test_examples_import_only_public_modules():
+    assert_none(
+        f"{relative(path)}: {found.group()}"
+        for path in (ROOT / "examples").rglob("*.py")
+        for found in re.finditer(r"gradsharding\.(_\w+|cli\b|kube\b)", path.read_text())
+    )
+
+
+@pytest.mark.parametrize(
+    ("folder", "logger"),
+    [
+        ("_site/transport", "gradsharding.client"),
+        ("_site/federation", "gradsharding.client"),
+        ("_coordinator/series", "gradsharding.series"),
+        ("_coordinator/members", "gradsharding.members"),
+        ("_coordinator/evaluation", "gradsharding.evaluation"),
+    ],
+)
+def test_packages_log_under_their_documented_names(folder, logger):
+    sources = [path.read_text() for path in (PACKAGES[0] / folder).rglob("*.py")]
+    names = re.findall(r"getLogger\((.*?)\)", "".join(sources))
+    assert names
+    assert_none(name for name in names if not name.startswith(f'"{logger}'))
+
+
 def test_no_imports_of_private_kopf_modules(imports):
     """They change without notice."""
     assert_none(f"{place}: {name}" for place, name in imports if name.startswith("kopf._"))

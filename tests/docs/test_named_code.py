@@ -2,7 +2,6 @@
 
 import ast
 import re
-import tomllib
 from functools import cache
 from pathlib import Path
 
@@ -64,25 +63,17 @@ def test_pages_cite_code():
     assert all(any(name for _, name in named(page)) for page in CODE_GUIDES)
 
 
-def test_layer_table_matches_import_contract():
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"][
-        "contracts"
-    ]
-    (layers,) = [contract["layers"] for contract in contracts if contract["type"] == "layers"]
+def test_map_names_everything_in_the_package():
     page = (ROOT / "CONTRIBUTING.md").read_text()
-    packages_by_layer = {}
-    for layer, package in re.findall(r"^\| (\d+) \| `(\w+)` \|", page, re.MULTILINE):
-        packages_by_layer.setdefault(int(layer), []).append(package)
-    from_the_top = sorted(packages_by_layer, reverse=True)
-    drawn = [sorted(packages_by_layer[layer]) for layer in from_the_top]
-    assert drawn == [sorted(layer.replace("gradsharding.", "").split(" | ")) for layer in layers]
+    layout = page.partition("## Layout")[2].partition("\n## ")[0]
+    named = {name.rstrip("/") for name in re.findall(r"`([\w./]+)`", layout)}
+    package = ROOT / "operator/gradsharding"
+    paths = [*package.glob("*.py"), *package.glob("*/"), *package.glob("_[a-z]*/*/")]
+    found = {path.name for path in paths if not path.name.startswith("__")}
+    assert found - named == set()
 
 
-def test_public_modules_are_those_of_the_python_reference():
+def test_package_names_the_modules_of_the_python_reference():
     reference = (ROOT / "docs/reference/python.md").read_text()
     documented = set(re.findall(r"(?m)^::: gradsharding\.(\S+)", reference))
-    page = (ROOT / "CONTRIBUTING.md").read_text()
-    packages = re.findall(r"`(\w+)` \| Yes \|", page)
-    submodules = re.findall(r"\| `(\w+\.\w+)` \|", page)
-    assert {*packages, *submodules} == documented
     assert set(re.findall(r"``([\w.]+)``", gradsharding.__doc__)) == documented
