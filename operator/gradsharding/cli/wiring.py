@@ -52,7 +52,9 @@ def _printing_resource_warnings() -> Iterator[None]:
             show_other(message, *arguments, **options)
 
     with warnings.catch_warnings():
-        warnings.filterwarnings("always", category=ModelWarning, module=r"gradsharding\.(api|sdk)")
+        warnings.filterwarnings(
+            "always", category=ModelWarning, module=r"gradsharding\.(api|_tools)"
+        )
         warnings.showwarning = show
         yield
 
