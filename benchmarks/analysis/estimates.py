@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 CLIENTS = 20
 _HEADER_BYTES = 8_000
+_BEFORE_SAMPLING = ("0.8.0", "0.10.0")
+"""The releases of the stored rounds that have a price, and whose coordinator sampled no values."""
 
 
 class Prediction(NamedTuple):
@@ -62,12 +64,11 @@ def predictions(table: Mapping[str, Any]) -> list[Prediction]:
             planned = PlannedRound(
                 model.layout, CLIENTS, cell.encoding, cell.memory_mib, cell.limit
             )
-            usd = planned.usd - planned.sampling_usd  # the measured rounds sampled no values
             prediction = Prediction(
                 planned,
                 function_error=planned.function_seconds / row.function_seconds - 1,
                 time_error=planned.seconds / row.seconds - 1,
-                cost_error=1000 * usd / row.usd - 1,
+                cost_error=1000 * planned.usd / row.usd - 1,
                 coordinator_seconds=row.seconds - row.function_seconds,
                 measured_seconds=row.seconds,
             )
@@ -75,9 +76,14 @@ def predictions(table: Mapping[str, Any]) -> list[Prediction]:
     return found
 
 
-def sampling_usd() -> float:
-    """Return the most that the coordinator's samples of the updates' values cost per round."""
-    return CLIENTS * SAMPLED_TENSORS * PRICES.get
+def added_reads(release: str, has_base: bool = False) -> int:
+    """Return the reads that a round makes today, beyond those that a stored result counted.
+
+    The coordinator samples every update and the base, and reads the list of sites that get a view.
+    """
+    if release not in _BEFORE_SAMPLING:
+        return 0
+    return SAMPLED_TENSORS * (CLIENTS + has_base) + 1
 
 
 def egress_per_round(model: str, encoding: str = "F32") -> float:
@@ -120,18 +126,20 @@ def _seconds_beyond_mean(fold: Mapping[str, float]) -> float:
     return (1 - fold["ratio"]) / (fold["mb_per_second"] * 1e6)
 
 
-def waiting_hour(has_members: bool = True, multipart_rounds: int = 0) -> WaitingCost:
-    """Return the planner's price for an hour of polling."""
-    return waiting_cost(CLIENTS, has_members=has_members, multipart_rounds=multipart_rounds)
+def waiting_hour(multipart_rounds: int = 0) -> WaitingCost:
+    """Return the planner's price for an hour of polling with invited sites."""
+    return waiting_cost(CLIENTS, has_members=True, multipart_rounds=multipart_rounds)
 
 
 def break_even_seconds(round_usd: float, server_usd_per_hour: float) -> int | None:
     """Return the training time from which a round with its polls is cheaper than a rented server.
 
-    It is rounded up to 10 s, and None if it exceeds an hour.
+    The sites are invited, so each gets a view of the manifest.
+    The time is rounded up to 10 s, and None if it exceeds an hour.
     """
+    views_usd = CLIENTS * PRICES.put
     for seconds in range(10, int(HOUR), 10):
         polls_usd = waiting_cost(CLIENTS, has_members=True, seconds=seconds).usd
-        if round_usd + polls_usd <= server_usd_per_hour * seconds / HOUR:
+        if round_usd + views_usd + polls_usd <= server_usd_per_hour * seconds / HOUR:
             return seconds
     return None

@@ -76,12 +76,6 @@ class PlannedRound:
         puts = of_updates(sizes.upload, self.sites, is_on_aws=True).puts
         return self._estimate["usd"] - gets * PRICES.get - puts * PRICES.put
 
-    @property
-    def sampling_usd(self) -> float:
-        """Return the part of ``usd`` for the coordinator's samples of the updates' values."""
-        work = workload(self._plan, self._spec.function.timeout_seconds, DEFAULT)
-        return work.samples * PRICES.get
-
     def with_recommended_memory(self) -> PlannedRound:
         """Return the same round in functions of the size that ``plan`` recommends."""
         memory_mib = size_for(self._spec, [self._plan]).memory_mib

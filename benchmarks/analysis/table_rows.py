@@ -8,7 +8,7 @@ from math import log
 from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from analysis.estimates import clients_usd_of
+from analysis.estimates import added_reads, clients_usd_of
 from analysis.planned_rounds import recommended_mib
 from analysis.table_cells import (
     BASELINES,
@@ -134,7 +134,7 @@ def models(runs: Mapping[str, Any]) -> dict[str, ModelRows]:
     for name, model in MODELS.items():
         if name not in runs:
             continue
-        rows = _rows(name, runs[name]["rounds"])
+        rows = _rows(name, runs[name]["rounds"], runs[name]["surroundings"]["release"])
         found[name] = ModelRows(
             title=model.title,
             layout=model.layout,
@@ -208,11 +208,12 @@ def _worse_ratio(row: Row, baseline: Row) -> float:
     return max(row.seconds / baseline.seconds, row.total_usd / baseline.total_usd)
 
 
-def _rows(model: str, rounds: Sequence[Mapping[str, Any]]) -> list[Row]:
+def _rows(model: str, rounds: Sequence[Mapping[str, Any]], release: str) -> list[Row]:
     groups = defaultdict(list)
     for saved in rounds:
         cell = Cell(saved["system"], saved["limit"], saved["memory_mib"])
-        groups[cell, saved["mode"]].append(saved)
+        added = added_reads(release, has_base=bool(cell.encoding)) if cell.system in OURS else 0
+        groups[cell, saved["mode"]].append({**saved, "gets": saved["gets"] + added})
     rows = [
         Row(
             cell=cell,

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from analysis.comparison import Cap
     from analysis.table_rows import ModelRows, Row
 
 _HIGHLIGHT = "#1f6f8b"
@@ -99,34 +98,9 @@ def time_by_shards(file: Path, rounds: Sequence[Mapping[str, Any]]) -> None:
     _save(axes, file)
 
 
-def memory_by_system(file: Path, work: str, caps: Mapping[str, Cap]) -> None:
-    """Draw each system's largest process on one workload."""
-    bars = {
-        system: (cap.peak / 1e6, f"{cap.peak / 1e6:,.0f} MB") if cap.peak else (0, "out of memory")
-        for system, cap in caps.items()
-    }
-    axes = _figure(3).subplots()
-    _bars(axes, work, bars)
-    axes.set_xlabel("Largest process (MB)")
-    _write(axes.figure, file)
-
-
-def accuracy_beside_published(file: Path, results: Mapping[str, Any]) -> None:
-    """Plot the test accuracy over the rounds, and NIID-Bench's result as a level."""
-    trained = results["curve"][1:]  # The initial model only guesses, and would flatten the rest.
-    rounds = [point["round"] for point in trained]
-    percent = [100 * point["accuracy"] for point in trained]
-    published = 100 * results["published"]["niid_bench"]
-    axes = _axes()
-    axes.plot(rounds, percent, label="GradsSharding", color=_HIGHLIGHT, marker="o", ms=3)
-    axes.axhline(published, label="NIID-Bench's result", color="black", linestyle="--", linewidth=1)
-    axes.set(xlabel="Round", ylabel="Test accuracy (%)")
-    _save(axes, file)
-
-
 def loss_by_bytes(file: Path, curves: Mapping[str, Sequence[Mapping[str, float]]]) -> None:
     """Plot each series' held-out loss over the bytes that one client has transferred."""
-    axes = _axes()
+    axes = _figure(4).subplots()
     for (name, points), marker in zip(curves.items(), itertools.cycle("os^D")):
         gigabytes = [(point["uploaded"] + point["downloaded"]) / 1e9 for point in points]
         axes.plot(gigabytes, [point["loss"] for point in points], label=name, marker=marker, ms=4)
@@ -138,25 +112,6 @@ def _figure(height: float, width: float = 7) -> Any:
     from matplotlib.figure import Figure  # Slow to import, and most commands draw nothing.
 
     return Figure(figsize=(width, height), layout="tight")
-
-
-def _axes() -> Any:
-    return _figure(4).subplots()
-
-
-def _bars(axes: Any, title: str, bars: Mapping[str, tuple[float, str]]) -> None:
-    """Draw a value and its caption for each system, smallest first. Systems with 0 come last."""
-    systems = sorted(bars, key=lambda system: bars[system][0] or float("inf"))
-    drawn = axes.barh(
-        [label(system) for system in systems],
-        [bars[system][0] for system in systems],
-        color=[_HIGHLIGHT if system.startswith("ours") else _BASELINE for system in systems],
-    )
-    axes.bar_label(drawn, [bars[system][1] for system in systems], padding=4)
-    axes.set_title(title, loc="left")
-    axes.margins(x=0.28)  # Room for the longest bar's caption.
-    axes.invert_yaxis()
-    axes.spines[["top", "right"]].set_visible(False)
 
 
 def _save(axes: Any, file: Path) -> None:

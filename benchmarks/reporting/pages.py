@@ -42,7 +42,6 @@ TEMPLATES = Path(__file__).with_name("templates")
 PAGES = sorted(template.stem for template in TEMPLATES.glob("[!_]*.md.j2"))
 """The pages that have a template. The others are edited directly."""
 
-_MEMORY_WORKLOAD = "VGG-16, 512 MiB, N=4"
 _SWEPT_MODELS = ("vgg16", "5gb")
 
 README = DOCS.parents[1] / "README.md"
@@ -59,15 +58,11 @@ def write_pages(directory: Path = DOCS) -> None:
         (directory / name).write_text(text, encoding="utf-8")
     swept = [values["table"][model] for model in _SWEPT_MODELS]
     charts.cost_by_time(directory / "cost-and-time.png", swept)
-    if caps := values["caps"].get(_MEMORY_WORKLOAD):
-        charts.memory_by_system(directory / "memory.png", _MEMORY_WORKLOAD, caps)
     if runs := values["micro"].get("compressed_series"):
         curves = {name: points for run in runs for name, points in run["results"]["curves"].items()}
         charts.loss_by_bytes(directory / "compression.png", curves)
     for run in values["micro"].get("shard_speedup", ()):
         charts.time_by_shards(directory / "shard-speedup.png", run["results"]["rounds"])
-    for run in values["micro"].get("niid_bench", ()):
-        charts.accuracy_beside_published(directory / "niid-bench.png", run["results"])
 
 
 def render_pages(values: Mapping[str, Any]) -> dict[str, str]:

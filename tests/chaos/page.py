@@ -65,7 +65,13 @@ def describe(results):
         f"{rounds} rounds survived **{faults.total()} faults**, {on_nodes} of them on nodes.\n"
         "No round failed, and every model was exact."
     )
-    return "\n".join([summary, "", *_run_table(results), "", *_count_table(results), ""])
+    return "\n".join([summary, "", *_run_table(results), ""])
+
+
+def describe_counts(result):
+    """Return one run's faults and other events as a Markdown table."""
+    rows = [_row(title, count) for title, count in (result.faults | result.events).items()]
+    return "\n".join([*_header("Event", "Count"), *rows])
 
 
 def load(file=RESULTS):
@@ -75,7 +81,7 @@ def load(file=RESULTS):
 
 
 def publish(result, page=PAGE, file=RESULTS):
-    """Store a result, in place of one with the same arguments, and rewrite the page's tables."""
+    """Store a result, in place of one with the same arguments, and rewrite the page's table."""
     by_arguments = {stored.arguments: stored for stored in (*load(file), result)}
     results = list(by_arguments.values())
     file.write_text(json.dumps([asdict(stored) for stored in results], indent=2) + "\n")
@@ -92,21 +98,6 @@ def _run_table(results):
     for number, result in enumerate(results, 1):
         minutes = f"{result.seconds / 60:.1f}"
         yield _row(number, f"`{result.arguments}`", minutes, result.machine, result.load)
-
-
-def _count_table(results):
-    columns = [
-        result.faults | {"**All faults**": sum(result.faults.values())} | result.events
-        for result in results
-    ]
-    if len(columns) == 1:
-        yield from _header("Event", "Count")
-        yield from (_row(title, count) for title, count in columns[0].items())
-        return
-    yield from _header("Run", *range(1, len(results) + 1), "Total")
-    for title in max(columns, key=len):  # a stored run lacks the faults that were added since
-        counts = [column.get(title, 0) for column in columns]
-        yield _row(title, *counts, sum(counts))
 
 
 def _header(*titles):

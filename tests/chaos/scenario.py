@@ -227,7 +227,7 @@ def check_run(federation, options, injector, store_errors, seconds):
         faults=page.count_faults(hits),
         events=page.count_events(hits, manifests, store_errors, late_records),
     )
-    print(f"\n{page.describe([result])}")
+    print(f"\n{page.describe([result])}\n{page.describe_counts(result)}")
     if options.publish:
         page.publish(result)
         log(f"wrote {page.PAGE}")

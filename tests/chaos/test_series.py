@@ -157,16 +157,16 @@ def test_publishing_adds_a_run_or_replaces_its_earlier_result(bucket, tmp_path):
     )
     file = tmp_path / "page.md"
     file.write_text(page.PAGE.read_text())
-    assert "| Operator killed | 5 |" in page.describe([result]).splitlines()  # one run has no total
+    counts = page.describe_counts(result).splitlines()
+    assert "| Operator killed | 5 |" in counts
+    assert "| Retried invocations in the manifests | 0 |" in counts
+    assert "| Store errors that the sites retried | 7 |" in counts
     for published in (replace(result, seconds=6), replace(result, arguments="other"), result):
         page.publish(published, file, tmp_path / "results.json")
     text = file.read_text()
     for expected in (
         "4 rounds survived **140 faults**, 12 of them on nodes",
         "| 1 | `--rounds 2 --seed 1 --faults-per-round 4 --secure` | 10.0 | abacus | 1 |",
-        "| Operator killed | 5 | 5 | 10 |",
-        "| Retried invocations in the manifests | 0 | 0 | 0 |",
-        "| Store errors that the sites retried | 7 | 7 | 14 |",
     ):
         assert text.count(expected) == 1, expected
     before, _, rest = page.PAGE.read_text().partition("<!-- Written by")

@@ -80,5 +80,5 @@ def main() -> int:
         results = {name: score(python, everything) for name, python in pythons.items()}
     run = record(results, series=options.series, revision=options.revision)
     print(render("micro/verdicts.md", micro={"verdicts": [run]}))
-    save("verdicts", run, options.output, options.series == SERIES and bool(options.revision))
+    save("verdicts", run, options.output, options.series == SERIES and not options.revision)
     return 0

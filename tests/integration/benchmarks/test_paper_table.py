@@ -120,6 +120,23 @@ def test_default_transfers_have_one_price_in_all_tables():
         assert table_rows.with_counted_requests(row, site).total_usd == pytest.approx(row.total_usd)
 
 
+@pytest.mark.parametrize(
+    ("system", "release", "added"),
+    [
+        ("ours", "0.8.0", 81),
+        ("ours-int8", "0.8.0", 85),
+        ("ours", "0.12.0", 0),
+        ("paper", "0.8.0", 0),
+    ],
+)
+def test_old_round_is_charged_the_reads_that_minio_counts_today(system, release, added):
+    cell = Cell(system, 4, 256)
+    saved = {**cell._asdict(), "mode": SAMPLE, **asdict(Measurement(1, gets=100))}
+    run = {"surroundings": {"release": release}, "rounds": [saved]}
+    (row,) = table_rows.models({"resnet18": run})["resnet18"].rows
+    assert row.usd == pytest.approx((100 + added) * 0.0004)
+
+
 def test_bound_for_one_shard_bills_only_the_reads():
     gb_seconds = 20 * MODELS["vgg16"].layout.size / 75e6 * 1633 / 1024
     requests_usd = 21 * 0.005 + 40 * 0.0004

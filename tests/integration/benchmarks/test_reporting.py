@@ -16,7 +16,7 @@ from harness.results import (
     Trial,
 )
 from harness.updates import workload_named
-from reporting import charts, formatting, pages
+from reporting import formatting, pages
 from suites.comparison.experiments import plan
 
 # One worker analyzes the stored results for all tests.
@@ -97,13 +97,6 @@ def test_every_image_is_generated_and_used(context, monkeypatch, tmp_path):
     }
     assert {path.name for path in tmp_path.glob("*.png")} == used
     assert {path.name for path in pages.DOCS.glob("*.png")} == used
-
-
-def test_memory_chart_renders_with_a_killed_system(tmp_path):
-    stored = trials(COST, "ours M=4", [1.0]) + trials(COST, "flower", [1.0], oom=True)
-    caps = comparison.caps(replace(trial, experiment=MEMORY_CAP) for trial in stored)
-    charts.memory_by_system(tmp_path / "memory.png", VGG, caps[VGG])
-    assert [file.read_bytes()[:4] for file in tmp_path.iterdir()] == [b"\x89PNG"]
 
 
 def test_rows_use_paired_ratios_and_peak_memory():
