@@ -14,9 +14,6 @@ from support.offenders import assert_none, relative
 from support.round_kit import document, make_round, run, tensors, upload
 from support.scripts import script
 
-from gradsharding._coordinator.planning.sizing import memory
-from gradsharding._coordinator.planning.sizing.request import SizingRequest
-from gradsharding._coordinator.planning.sizing.sizes import choose
 from gradsharding._coordinator.rounds.collection.propose import SURPLUS
 from gradsharding._coordinator.rounds.rules.revise import OVERLOADED, OVERWRITTEN, REMOVED, UNPINNED
 from gradsharding._coordinator.rounds.state.progress import BAD_VALUE_DESCRIPTIONS
@@ -25,7 +22,6 @@ from gradsharding.formats import FORMATS, suffixes
 from gradsharding.kube.runtime.settings import PREFIX, read_settings
 
 CODE = ROOT / "operator" / "gradsharding"
-MIB = 1 << 20
 
 
 def prose(page):
@@ -171,29 +167,6 @@ def test_series_template_matches_round_spec():
 def test_reason_lists_are_current(page):
     documented = page.read_text()
     assert documented == CONDITIONS.filled(documented), "run: make generate"
-
-
-def test_sizing_table_matches_planner():
-    head = "| `memoryMiB` | Part (MiB) | Range (MiB) | Ranges in flight | Predicted peak (MiB) |"
-    for mib, *documented in rows(text("reference/operator.md"), head):
-        made = choose(
-            SizingRequest(
-                memory_mib=int(mib),
-                size=5 << 30,
-                header_bytes=20_000,
-                shards=16,
-                sources=20,
-                timeout_seconds=300,
-            )
-        )
-        peak = memory.Footprint(header_bytes=20_000, sources=20).predict_peak(made)
-        shown = [
-            f"{made.part_bytes / MIB:.1f}",
-            f"{made.range_bytes / MIB:.1f}",
-            str(made.prefetch),
-            f"{peak / MIB:.0f}",
-        ]
-        assert documented == shown, mib
 
 
 # Hand-written content

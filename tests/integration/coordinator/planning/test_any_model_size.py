@@ -4,7 +4,6 @@ import re
 from dataclasses import replace
 from functools import cache
 from itertools import product
-from pathlib import Path
 
 import pytest
 from support import real_models
@@ -22,11 +21,12 @@ from gradsharding_reducer.task import Extent
 
 IN_MEMORY = Tuning(allows_files=False)
 PLATFORMS = {"Knative": {}, "Lambda": LAMBDA}
-MODELS = {
-    "llama_70b": "Llama 70B",
-    "llama_405b": "Llama 405B",
-    "deepseek_v3": "DeepSeek-V3",
-    "kimi_k2": "Kimi-K2",
+# With 20 sites on Knative, for each of ROUNDS.
+DISK_MIB = {
+    "llama_70b": [0, 0, 68, 0, 219],
+    "llama_405b": [78, 233, 388, 272, 239],
+    "deepseek_v3": [131, 395, 656, 472, 417],
+    "kimi_k2": [196, 592, 984, 708, 626],
 }
 ROUNDS = [
     ("FedAvg", None),
@@ -40,7 +40,7 @@ QUICK_CELLS = [("llama_70b", *one) for one in ROUNDS] + [
     ("llama_405b", "FedAvg", "Int1"),
     ("kimi_k2", "FedAdam", None),
 ]
-CELLS = [(model, *one) for model in MODELS for one in ROUNDS]
+CELLS = [(model, *one) for model in DISK_MIB for one in ROUNDS]
 
 
 @cache
@@ -62,12 +62,6 @@ def plan_in_128_mib(layout, participants, patch, method, tuning=DEFAULT, **funct
     function = {"memoryMiB": 128, **function}
     _, [plan] = planned(layout, participants, patch, aggregation, tuning, **function)
     return plan
-
-
-def documented_disk_mib(model):
-    page = (Path(__file__).parents[4] / "docs/reference/limits.md").read_text()
-    [row] = re.findall(rf"^\| {MODELS[model]}[^|]*\|(.*)\|$", page, re.MULTILINE)
-    return [int(cell.replace(",", "")) for cell in row.split("|")]
 
 
 def assert_runs_in_128_mib(plan):
@@ -95,7 +89,7 @@ def test_largest_models_fit_128_mib(model, method, patch, sites, platform):
     plan = plan_in_128_mib(layout, participants, patch, method, **function)
     assert_runs_in_128_mib(plan)
     if (sites, platform) == (20, "Knative"):
-        assert plan.disk_mib(128) == documented_disk_mib(model)[ROUNDS.index((method, patch))]
+        assert plan.disk_mib(128) == DISK_MIB[model][ROUNDS.index((method, patch))]
 
 
 @pytest.mark.parametrize("platform", PLATFORMS)

@@ -5,7 +5,6 @@ import random
 import re
 from dataclasses import replace
 from itertools import product
-from pathlib import Path
 
 import pytest
 from support.real_plans import (
@@ -75,20 +74,24 @@ def test_int4_fits_256_mib_on_lambda(dtype, method):
     assert all(task.server.patch for task in tasks_of(plan))
 
 
-def test_limits_page_shows_the_smallest_memory_without_files():
-    page = (Path(__file__).parents[4] / "docs/reference/limits.md").read_text()
-    rows = re.findall(r"^\| (Fed\w+) \|((?: \d+ \|){6})$", page, re.MULTILINE)
-    assert rows
-    for method, cells in rows:
-        columns = product(["F32", "BF16"], ["Int8", "Int4", "Int1"])
-        for (dtype, patch), cell in zip(columns, re.findall(r"\d+", cells), strict=True):
-            layout = real_model("VGG-16", dtype)
-            arguments = (layout, clients(layout, 20, patch.lower()), patch, {"method": method})
-            arguments += (IN_MEMORY,)
-            planned(*arguments, memoryMiB=int(cell))
-            if int(cell) > memory.MIN_MEMORY_MIB:
-                with pytest.raises(RoundFailed, match=f"set it to {cell} "):
-                    planned(*arguments, memoryMiB=int(cell) - 1)
+@pytest.mark.parametrize(
+    ("method", "smallest_mib"),
+    [
+        ("FedAvg", [96, 139, 210, 96, 117, 290]),
+        ("FedAvgM", [119, 183, 369, 108, 161, 448]),
+        ("FedAdam", [141, 226, 528, 130, 205, 607]),
+    ],
+)
+def test_smallest_memory_without_files(method, smallest_mib):
+    rounds = product(["F32", "BF16"], ["Int8", "Int4", "Int1"])
+    for (dtype, patch), mib in zip(rounds, smallest_mib, strict=True):
+        layout = real_model("VGG-16", dtype)
+        updates = clients(layout, 20, patch.lower())
+        arguments = (layout, updates, patch, {"method": method}, IN_MEMORY)
+        planned(*arguments, memoryMiB=mib)
+        if mib > memory.MIN_MEMORY_MIB:
+            with pytest.raises(RoundFailed, match=f"set it to {mib} "):
+                planned(*arguments, memoryMiB=mib - 1)
 
 
 def test_mixed_widths_need_no_more_memory_than_f32():
