@@ -137,8 +137,7 @@ class SlowSiteScenario:
         assert self.fast.model == self.slow.model == self.bucket.get(MODEL.format(round=LAST))
         for text in (self.runner.output(), *(site.log for site in self.sites)):
             assert not [one for one in ("X-Amz-Signature", "Traceback") if one in text]
-            warnings = [line for line in text.splitlines() if "warning:" in line]
-            assert [line for line in warnings if "late updates count" not in line] == []
+            assert [line for line in text.splitlines() if "warning:" in line] == []
 
     def _check_evaluations(self):
         for number in range(LAST + 1):

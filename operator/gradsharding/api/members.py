@@ -8,9 +8,7 @@ from functools import lru_cache
 from gradsharding._shared.secure.roster import MAX_WEIGHT, strip_pasted
 from gradsharding.api import validation as names
 from gradsharding.api.fields import Fields, describe_value
-from gradsharding.api.sections import quantization_of
-from gradsharding.errors import ModelWarning, ResourceError
-from gradsharding.errors.reason import WarningCode
+from gradsharding.errors import ResourceError
 
 MAX_MEMBERS = 1024
 MAX_SAMPLE = 256
@@ -182,24 +180,6 @@ def read_sampling(spec: Fields) -> Sampling | None:
     if spec.given("lateUpdates"):
         raise ResourceError(f"spec.sampling {NOT_LATE}")
     return Sampling(at.integer("count", range(1, MAX_SAMPLE + 1)), at.integer("seed", _SEEDS, 0))
-
-
-def sampling_warnings(compression: str | None) -> tuple[ModelWarning, ...]:
-    """Return the warnings for a series whose sites wait for several rounds between updates."""
-    if compression is None:
-        return ()
-    if not quantization_of(compression).keeps_residual:
-        message = (
-            f"with sampling and {compression} compression, a site downloads every patch that it has "
-            "missed, so downloads shrink less than uploads. gradsharding plan shows their mean size"
-        )
-    else:
-        message = (
-            f"with sampling and {compression} compression, a site that has waited for many rounds "
-            "downloads the whole model, and loses the rounding error that its next update would "
-            "have corrected. Compare the accuracy with that of an uncompressed trial"
-        )
-    return (ModelWarning(WarningCode.SAMPLED_COMPRESSION, message),)
 
 
 def check_quorum(sampling: Sampling, min_count: int) -> None:

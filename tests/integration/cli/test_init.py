@@ -109,7 +109,7 @@ def test_init_samples_members(init_with):
     options = ("--members=a,b,c,d,e,f", "--sample=3", "--seed=7", "--compression=Int8")
     status, _, err = init_with(*options)
     assert status == 0
-    assert "with sampling and Int8" in err
+    assert "warning" not in err
     series = read_series()
     assert (series.sampling.count, series.sampling.seed) == (3, 7)
     assert series.round(1, None).updates.min_count == 2

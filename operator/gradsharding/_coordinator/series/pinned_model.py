@@ -18,8 +18,8 @@ from gradsharding.formats.names import is_config_path
 
 _NOT_PINNED = (
     "spec.secureAggregation has no modelDigest, so sites must trust the coordinator to give all of "
-    "them the same round numbers and config files. Upgrade every site, then add the digest that "
-    "gradsharding roster --urls prints"
+    "them the same round numbers and config files. Add the digest that gradsharding roster --urls "
+    "prints, and have every site pin the new fingerprint"
 )
 
 

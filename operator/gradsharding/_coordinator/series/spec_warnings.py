@@ -1,6 +1,5 @@
 """Warn about a series' spec that is valid, but probably not what its author meant. No I/O."""
 
-from gradsharding.api.members import sampling_warnings
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.trainer_settings import settings_warnings
 from gradsharding.errors import ModelWarning
@@ -9,11 +8,9 @@ from gradsharding.formats.header import listed
 
 
 def spec_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:
-    """Return the warnings about mistyped settings, misplaced fields and poor combinations."""
+    """Return the warnings about mistyped settings and misplaced fields."""
     warnings = settings_warnings(series.trainer_settings) + _misplaced_fields(series)
     warnings += _unweighted_members(series)
-    if series.sampling is not None and series.sampling.count < len(series.trainer_names):
-        warnings += sampling_warnings(series.compression)
     # A new series refuses them, so these come from an edit, or from an earlier release.
     for message in series.octal_numbers:
         warnings += (ModelWarning(WarningCode.SUSPICIOUS_SETTING, message),)

@@ -72,8 +72,8 @@ def weaknesses(roster: Roster) -> list[str]:
     if roster.version == 1:
         found.append(
             "the roster has no modelDigest, so a coordinator can give each site other round "
-            "numbers, and any config files. Once every site is upgraded, the coordinator should "
-            "add the digest that gradsharding roster --urls prints to spec.secureAggregation."
+            "numbers, and any config files. The coordinator should add the digest that "
+            "gradsharding roster --urls prints to spec.secureAggregation."
         )
     return found
 

@@ -58,13 +58,11 @@ class WarningCode(StrEnum):
     SUSPICIOUS_SETTING = "SuspiciousSetting"
     SUSPICIOUS_METHOD = "SuspiciousMethod"
     MISPLACED_FIELD = "MisplacedField"
-    SAMPLED_COMPRESSION = "SampledCompression"
     PROTECTION_REMOVED = "ProtectionRemoved"
     ROUNDS_FAILING = "RoundsFailing"
     HEAVY_CLIPPING = "HeavyClipping"
     DOMINANT_UPDATE = "DominantUpdate"
     NO_MOMENTUM = "NoMomentum"
-    STALE_UPDATES = "StaleUpdates"
 
 
 WHILE_COLLECTING = (WarningCode.ROUND_MAY_NOT_FIT, WarningCode.SITE_ENDED)

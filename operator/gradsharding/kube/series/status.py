@@ -136,7 +136,6 @@ _TRANSIENT_WITH_EVENT = (
     WarningCode.MEMBERS_NOT_SHIELDED,
     WarningCode.SUSPICIOUS_SETTING,
     WarningCode.MISPLACED_FIELD,
-    WarningCode.SAMPLED_COMPRESSION,
     WarningCode.CLOCK_SKEW,
 )
 

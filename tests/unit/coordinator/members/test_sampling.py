@@ -132,10 +132,8 @@ def test_call_that_loses_its_model_does_not_wait_for_the_next_turn(world, tmp_pa
         assert federation.poll().rests(name)
 
 
-@pytest.mark.parametrize(("count", "codes"), [(2, ["SampledCompression"]), (6, [])])
-def test_compression_warns_if_sites_wait(count, codes):
-    warnings = spec_warnings(sampled(count=count, compression="Int8", onSilentMembers="Wait"))
-    assert [warning.code for warning in warnings] == codes
+def test_sampling_with_compression_does_not_warn():
+    assert spec_warnings(sampled(count=2, compression="Int8")) == ()
 
 
 @pytest.mark.parametrize("size", [100, pytest.param(1000, marks=pytest.mark.soak)])

@@ -55,7 +55,6 @@ def warnings_of(plan: Plan, more: Iterable[ModelWarning] = ()) -> tuple[ModelWar
             *_low_precision(plan),
             *_without_momentum(plan),
             *_heavy_clipping(plan),
-            *_stale_updates(plan),
             *more,
         )
     )
@@ -229,17 +228,6 @@ def _heavy_clipping(plan: Plan) -> Iterator[ModelWarning]:
             WarningCode.HEAVY_CLIPPING,
             f"clipping keeps less than {_LEAST_FACTOR:.0%} of every update, which slows training. "
             "Raise aggregation.clipping.maxNorm to about the median norm in the round's manifest",
-        )
-
-
-def _stale_updates(plan: Plan) -> Iterator[ModelWarning]:
-    if any(participant.staleness for participant in plan.participants):
-        # It names no site, so that it is the same in every round and a series prints it once.
-        yield ModelWarning(
-            WarningCode.STALE_UPDATES,
-            "late updates count, but slow sites are missing from the rounds in between, and train "
-            "from older models. If the sites' data differ, that can cost several points of "
-            "accuracy. Let slow trainers stop at the deadline, or raise updates.deadlineSeconds",
         )
 
 

@@ -14,6 +14,7 @@ from support.sweeps import soak
 
 from gradsharding._coordinator.planning.inputs.noise import identity
 from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.rounds.results import committed_manifest
 from gradsharding._tools.verification.verify import verify
 from gradsharding.errors import RoundFailed
 from gradsharding.errors.reason import Reason
@@ -79,14 +80,19 @@ def late(bucket):
     return bucket
 
 
-def test_only_a_round_with_a_stale_update_warns(late):
-    def warnings(key):
-        manifest = document(late, f"{key}.safetensors.manifest.json")
-        return {warning["code"]: warning["message"] for warning in manifest["warnings"]}
-
+def test_stale_updates_add_no_warning(late):
     run_round(late, "out")
-    assert "StaleUpdates" not in warnings("2")
-    assert "deadlineSeconds" in warnings("out")["StaleUpdates"]
+    fresh = document(late, "2.safetensors.manifest.json")
+    stale = document(late, "out.safetensors.manifest.json")
+    assert stale["warnings"] == fresh["warnings"]
+
+
+def test_manifest_with_a_retired_warning_still_opens(late):
+    stored = document(late, "2.safetensors.manifest.json")
+    stored["warnings"] = [{"code": "StaleUpdates", "message": "late updates count"}]
+    late.put("2.safetensors.manifest.json", json.dumps(stored).encode())
+    manifest = committed_manifest(late, "2.safetensors")
+    assert manifest.warnings == [("StaleUpdates", "late updates count")]
 
 
 def difference(bucket, key):
