@@ -10,7 +10,7 @@ from gradsharding._tools.custom_methods.method_file import declare
 from gradsharding.api.spec import load_round
 
 
-@pytest.mark.parametrize("name", ["fednova", "qfedavg", "geometric_median"])
+@pytest.mark.parametrize("name", ["fednova", "qfedavg"])
 def test_guide_has_the_body_of_the_example(name):
     _, body = re.split(r"-> np\.ndarray:\n", (EXAMPLES / f"{name}.py").read_text())
     assert body in (ROOT / "docs/guides/custom-method.md").read_text()

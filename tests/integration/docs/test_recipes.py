@@ -1,4 +1,4 @@
-"""Run the guides' recipes for settings and weights per site, and for a site that runs as Slurm jobs."""
+"""Run the recipes for settings and weights per site, and for a site that runs as Slurm jobs."""
 
 import json
 import re
@@ -11,6 +11,7 @@ from gradsharding.client import load
 
 pytestmark = pytest.mark.server
 
+RECIPES = "../examples/recipes/README.md"
 TOY_TRAINER = "[Save the toy model and trainer](join.md#a-toy-trainer)"
 STORE = "[Start a local store](../quickstart.md#start-a-store)"
 
@@ -30,7 +31,7 @@ def run_markdown(markdown, folder):
 
 
 def test_each_site_trains_with_the_setting_under_its_name(tmp_path):
-    recipe = section("guides/steering.md", "Give each site its own settings")
+    recipe = section(RECIPES, "Give each site its own settings")
 
     output = run_markdown(f"{TOY_TRAINER}\n{recipe}", tmp_path)
 
@@ -130,7 +131,7 @@ kill $store
 
 
 def test_edited_weights_apply_two_rounds_later(tmp_path):
-    recipe = section("guides/steering.md", "Weight sites by their record")
+    recipe = section(RECIPES, "Weight sites by their record")
     (tmp_path / "reweight.py").write_text(block(recipe, "python"))
     (tmp_path / "losses.py").write_text(SITE_WITH_A_LOSS)
 

@@ -16,6 +16,7 @@ from types import MappingProxyType
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.doc_pages import text
 from support.round_kit import OUTPUT, PREFIX, mean, tensors, upload
 from support.series_kit import fill, pointer
 
@@ -257,7 +258,8 @@ def test_issue_urls_for_prefix_and_round(bucket, round_resource):
 
 
 def test_guide_runs_as_written(bucket, tmp_path, monkeypatch):
-    page = (Path(__file__).parents[3] / "docs/guides/python.md").read_text()
+    _, statistics = text("../examples/recipes/README.md").split("## Collect statistics")
+    page = text("guides/python.md") + statistics
     blocks = re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
     monkeypatch.chdir(tmp_path)
     names = {}
