@@ -68,8 +68,10 @@ def test_map_names_everything_in_the_package():
     layout = page.partition("## Layout")[2].partition("\n## ")[0]
     named = {name.rstrip("/") for name in re.findall(r"`([\w./]+)`", layout)}
     package = ROOT / "operator/gradsharding"
-    paths = [*package.glob("*.py"), *package.glob("*/"), *package.glob("_[a-z]*/*/")]
-    found = {path.name for path in paths if not path.name.startswith("__")}
+    folders = [*package.glob("*/__init__.py"), *package.glob("_*/*/__init__.py")]
+    found = {file.parent.name for file in folders} | {
+        file.name for file in package.glob("[a-z]*.py")
+    }
     assert found - named == set()
 
 

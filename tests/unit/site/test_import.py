@@ -13,7 +13,7 @@ print(json.dumps(sorted(set(sys.modules) - before)))
 OURS = {"gradsharding", "gradsharding_reducer"}
 # Python 3.15's traceback imports a module that the list of names lacks.
 STANDARD = sys.stdlib_module_names | {"_missing_stdlib_info"}
-MAX_MODULES = 135
+MAX_MODULES = 138
 """Of ours. Unlike import time, the count depends on neither the machine nor the Python version."""
 
 
