@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import load, load_file
+from huggingface_hub import save_torch_state_dict
+from safetensors.torch import load, load_file, save_file
 from training.live_series import PATIENCE, in_thread
 
 from gradsharding import sdk
@@ -34,6 +35,16 @@ def bucket(seaweedfs, monkeypatch, tmp_path):
     seaweedfs.remove_bucket(bucket.name)
 
 
+def federate_from(file, bucket):
+    """Run two rounds with ``init`` and ``join``, and return the final model."""
+    assert not main(["init", file, f"s3://{bucket.name}/a/", "--members", "north", "--rounds", "2"])
+    sdk.invite("series.yaml", "north", output="north.json")
+    runner = in_thread(sdk.run_series, "series.yaml")
+    assert not main(["join", "--urls", "north.json", "--function", "by_position.py:train"])
+    runner.result(PATIENCE)
+    return load(bucket.get("a/2/model.safetensors"))
+
+
 @pytest.mark.parametrize("file", ["initial.safetensors", "initial.pt", "both.pt::ema"])
 def test_join_gives_the_result_of_the_trial(bucket, file):
     module = torch.nn.BatchNorm1d(2)
@@ -45,12 +56,22 @@ def test_join_gives_the_result_of_the_trial(bucket, file):
     train = load_function("by_position.py:train")
     trial = simulate(module, train=train, sites=1, rounds=2, workers=0)
 
-    assert not main(["init", file, f"s3://{bucket.name}/a/", "--members", "north", "--rounds", "2"])
-    sdk.invite("series.yaml", "north", output="north.json")
-    runner = in_thread(sdk.run_series, "series.yaml")
-    assert not main(["join", "--urls", "north.json", "--function", "by_position.py:train"])
-    runner.result(PATIENCE)
-
     expected = {name: tensor + 2 * index for index, (name, tensor) in enumerate(state.items())}
     torch.testing.assert_close(load_file(trial.model), expected)
-    torch.testing.assert_close(load(bucket.get("a/2/model.safetensors")), expected)
+    torch.testing.assert_close(federate_from(file, bucket), expected)
+
+
+@pytest.mark.parametrize("file", ["initial.safetensors", "shards"])
+def test_file_of_a_library_has_one_order_in_a_trial_and_under_join(bucket, file):
+    # The library puts I64 before F64, and sorts the names of each shard on their own.
+    dtypes = {"z": torch.float32, "b": torch.float64, "m": torch.int64, "a": torch.float32}
+    state = {name: torch.zeros(2, dtype=dtype) for name, dtype in dtypes.items()}
+    save_file(state, "initial.safetensors")
+    Path("shards").mkdir()
+    save_torch_state_dict(state, "shards", max_shard_size=24)
+    Path("by_position.py").write_text(BY_POSITION)
+    trial = simulate(
+        file, train=load_function("by_position.py:train"), sites=1, rounds=2, workers=0
+    )
+
+    torch.testing.assert_close(federate_from(file, bucket), load_file(trial.model))

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from gradsharding._shared.transfer_sizes import PART_BYTES
+from gradsharding._site.model_files.mapped import POSITION
 from gradsharding._site.transport.connection.access import Access
 from gradsharding._site.transport.objects.options import Progress, UploadOptions
 from gradsharding._site.transport.objects.sending import send
@@ -51,6 +52,7 @@ from gradsharding.formats.names import (
     is_config_path,
     weights_stem,
 )
+from gradsharding_reducer.task import DTYPES
 
 _LOADED = re.compile(
     r"""(   # transformers, PEFT and quantizers
@@ -242,15 +244,25 @@ def _with_order(weights: Content, source: Path, metadata: Mapping[str, str]) -> 
     header = header_of(weights, safetensors, HEADER_LIMIT)
     dtypes = {tensor.name: tensor.dtype for tensor in header.tensors}
     names = []
-    if SAVED_ORDER in metadata:
-        names = in_marked_order(dtypes, metadata[SAVED_ORDER])
-    elif source.name.lower().endswith(".npz") and needs_conversion(source):
+    if source.name.lower().endswith(".npz") and needs_conversion(source):
         names = names_before_conversion(source)
+    elif SAVED_ORDER in metadata:
+        names = in_marked_order(dtypes, metadata[SAVED_ORDER])
     mark = order_mark({name: dtypes[name] for name in names if name in dtypes}, ORDER)
     if not mark:
         return None
     front = safetensors.write(header.tensors, {**header.metadata, **mark})
     return ContentWithHeader(front, [(weights, header.data_start, weights.size)])
+
+
+def _unsorted_mark(files: Sequence[ModelFile], metadata: Mapping[str, str]) -> dict[str, str]:
+    """Mark the order in which ``load`` reads these files, if the sites' updates would lose it."""
+    tensors = [tensor for _, header in files for tensor in header.tensors]
+    as_sites_write = sorted(tensors, key=lambda tensor: (-DTYPES[tensor.dtype], tensor.name))
+    is_list = all(POSITION.fullmatch(tensor.name) for tensor in tensors)
+    if tensors == as_sites_write or is_list or ORDER in metadata:
+        return {}
+    return order_mark({tensor.name: tensor.dtype for tensor in tensors}, SAVED_ORDER)
 
 
 def _without_ties(weights: Content) -> Content | None:
@@ -338,4 +350,4 @@ def _single_file(
             whole = ContentWithHeader(safetensors.write(header.tensors, kept), [data])
         else:
             whole = file
-        yield whole, warnings, metadata
+        yield whole, warnings, {**_unsorted_mark(files, metadata), **metadata}
