@@ -10,7 +10,7 @@ import torch
 import transformers
 from peft import LoraConfig, get_peft_model, get_peft_model_state_dict
 from support.member_scenario import MODEL
-from training.frozen_ranks import adapted, take_part
+from training.frozen_ranks import adapted, normalized, take_part
 from training.live_series import LiveSeries
 from training.torchrun import Torchrun, wait_for_success
 from training.trainers import header_of, make_trainer, tiny_gpt2, told
@@ -229,19 +229,12 @@ def test_fsdp2_has_the_sketches_of_the_whole_model(bases, start_series, sketch, 
     series = start_series(adapter_of(model), ["north"], 1)
     script = Path(__file__).with_name("frozen_ranks.py")
     arguments = json.dumps(series.arguments("north"))
-    with Torchrun(script, bases / "one", bases / "start", arguments, folder=tmp_path) as job:
+    folders = bases / "one", bases / "start"
+    with Torchrun(script, "save_and_submit", *folders, arguments, folder=tmp_path) as job:
         wait_for_success(job)
     assert "ModelWarning" not in job.output()
     assert sketches_of(tmp_path / "sharded.safetensors") == sketch(model)
     assert sketches_in(header_of(series, 1)[FROZEN]) == sketch(model)
-
-
-def normalized(**options):
-    torch.manual_seed(0)
-    model = torch.nn.Sequential()
-    model.add_module("linear", torch.nn.Linear(16, 16))
-    model.add_module("norm", torch.nn.BatchNorm1d(16))
-    return get_peft_model(model, LoraConfig(target_modules=["linear"], **options))
 
 
 def test_save_update_refuses_changed_buffers_unless_they_are_excluded(sketch):
@@ -273,6 +266,21 @@ def test_a_site_refuses_changed_buffers_and_works_in_eval_mode(start_series):
 
     take_part(normalized().eval(), series.arguments("north"), torch.randn(4, 16))
     assert series.wait().succeeded
+
+
+@pytest.mark.soak
+def test_all_ranks_refuse_changed_buffers_and_work_in_eval_mode(start_series, tmp_path):
+    series = start_series(adapter_of(normalized()), ["north"], 1)
+    script = Path(__file__).with_name("frozen_ranks.py")
+    arguments = json.dumps(series.arguments("north"))
+    with Torchrun(script, "train_batch_norm", arguments, folder=tmp_path) as job:
+        wait_for_success(job)
+
+    for rank in range(2):
+        assert "running_mean" in (tmp_path / f"refusal-{rank}").read_text()
+    assert series.wait().succeeded
+    expected = {name: tensor + 0.01 for name, tensor in series.model(0).items()}
+    torch.testing.assert_close(series.model(1), expected)
 
 
 @pytest.mark.parametrize("is_shared", [True, False], ids=["modules_to_save", "excluded"])

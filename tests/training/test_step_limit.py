@@ -1,5 +1,8 @@
 """A Trainer without ``max_steps`` lasts as long as its series. Its three epochs have 18 steps."""
 
+import sys
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch.optim.lr_scheduler import LambdaLR
@@ -120,3 +123,29 @@ def test_own_schedule_that_suffices_is_left_alone(start_series, tmp_path, caplog
 
     assert rates_of(trainer) == pytest.approx([left / 180 for left in range(18, 14, -1)])
     assert told(caplog) == []
+
+
+def test_layerwise_schedule_is_never_run_past_the_epochs(start_series, tmp_path, monkeypatch):
+    # AdamW stands in for GaLore's optimizers. The hooks and their schedules are the Trainer's own.
+    names = ["GaLoreAdamW", "GaLoreAdamW8bit", "GaLoreAdafactor"]
+    galore = SimpleNamespace(**dict.fromkeys(names, torch.optim.AdamW))
+    monkeypatch.setitem(sys.modules, "galore_torch", galore)
+    # transformers 5 has moved the check.
+    module = sys.modules.get("transformers.trainer_optimizer", sys.modules["transformers.trainer"])
+    monkeypatch.setattr(module, "is_galore_torch_available", lambda: True)
+    settings = {"optim": "galore_adamw_layerwise", "optim_target_modules": ["lm_head"]}
+    plain = make_trainer(tmp_path, tiny_gpt2(), max_steps=20, **settings)
+    plain.train()
+
+    series = start_series(tiny_gpt2(), ["north"], 2)
+    trainer = make_trainer(tmp_path, **settings)
+    federate(trainer, steps=10, **series.arguments("north"))
+    with pytest.raises(SettingsError, match="max_steps=20"):
+        trainer.train()
+    assert trainer.state.global_step == 0
+
+    trainer = make_trainer(tmp_path, max_steps=20, **settings)
+    federate(trainer, steps=10, **series.arguments("north"))
+    trainer.train()
+    assert_holds(trainer.model, series.model(2))
+    torch.testing.assert_close(trainer.model.state_dict(), plain.model.state_dict())
