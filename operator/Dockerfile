@@ -21,7 +21,7 @@ COPY operator/gradsharding /app/gradsharding
 COPY reducer_image/gradsharding_reducer /app/gradsharding_reducer
 # For local reducers, and for the zip that `gradsharding lambda deploy` builds.
 COPY --from=kernels /kernels /app/gradsharding_reducer/kernels
-COPY requirements/reducer.lock /app/gradsharding/platforms/aws_lambda/reducer.lock
+COPY requirements/reducer.lock /app/gradsharding/_coordinator/platforms/aws_lambda/reducer.lock
 # Precompile, because the runtime user cannot write bytecode.
 # chmod lets any UID read the files, regardless of the checkout's umask.
 RUN python -m compileall -q /app && chmod -R a+rX /app

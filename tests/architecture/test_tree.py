@@ -144,3 +144,10 @@ def test_reducer_lock_contains_only_numpy_and_cryptography():
     lock = (ROOT / "requirements/reducer.lock").read_text()
     names = set(re.findall(r"^([a-z0-9._-]+)==", lock, re.MULTILINE))
     assert names == {"numpy", "cryptography", "cffi", "pycparser"}
+
+
+@pytest.mark.parametrize("recipe", ["pyproject.toml", "operator/Dockerfile"])
+def test_wheel_and_image_put_the_reducer_lock_beside_its_reader(recipe):
+    """A checkout falls back to requirements/, so only an installation would miss the lock."""
+    (folder,) = re.findall(r"(gradsharding/[\w/]+)/reducer\.lock", (ROOT / recipe).read_text())
+    assert 'with_name("reducer.lock")' in (ROOT / "operator" / folder / "package.py").read_text()
