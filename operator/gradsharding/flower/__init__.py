@@ -10,8 +10,8 @@
 Flower is not a dependency of GradsSharding: install it in the app's environment.
 """
 
-from gradsharding._site.adapters import Place
 from gradsharding.flower.mod import StoreMod
 from gradsharding.flower.strategy import StoreStrategy
+from gradsharding.flower_nvflare import Place
 
 __all__ = ["Place", "StoreMod", "StoreStrategy"]

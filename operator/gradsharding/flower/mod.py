@@ -9,7 +9,6 @@ from typing import Any
 from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
 from flwr.common.constant import ErrorCode
 
-from gradsharding._site.adapters import Place, fetch, send, whole_weight
 from gradsharding.errors import GradsShardingError, SettingsError, UpdateError
 from gradsharding.flower.arrays import (
     ARRAYS,
@@ -21,6 +20,7 @@ from gradsharding.flower.arrays import (
     as_record,
     as_tensors,
 )
+from gradsharding.flower_nvflare import Place, fetch, send, whole_weight
 
 _LEGACY_RECORDS = ("fitins.", "evaluateins.")
 _LEGACY_CLIENT = (

@@ -12,8 +12,8 @@ from nvflare.app_common.aggregators.model_aggregator import ModelAggregator
 from nvflare.app_common.app_constant import AppConstants
 from nvflare.app_common.workflows.fedavg import FedAvg
 
-from gradsharding._site.adapters import COMMAND, Place, Rounds
 from gradsharding.errors import GradsShardingError, ResourceError
+from gradsharding.flower_nvflare import COMMAND, Place, Rounds
 from gradsharding.nvflare.messages import ENTRY, ERROR, MODEL, NAMES, UPDATE, UPDATES
 
 RESULT = "model.json"

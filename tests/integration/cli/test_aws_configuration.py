@@ -11,11 +11,11 @@ import safetensors.numpy
 from support.aws_identity import clear_aws_environment
 from support.round_kit import manifest
 
-from gradsharding._site.adapters.place import Place
 from gradsharding._tools.session.connections import open_buckets
 from gradsharding._tools.setup.issuing import Issuer, UrlRequest
 from gradsharding.api.spec import parse_round
 from gradsharding.client import Store
+from gradsharding.flower_nvflare.place import Place
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ from gradsharding.client import RetryPolicy, Store
 __all__ = ["board", "compressed"]
 
 # These tests need the coordinator's packages, or simulate other systems on Linux.
-LINUX_ONLY = ["adapters", "flower_apps", "test_other_systems.py"]
+LINUX_ONLY = ["flower_apps", "test_other_systems.py"]
 collect_ignore = [] if sys.platform == "linux" else LINUX_ONLY
 
 

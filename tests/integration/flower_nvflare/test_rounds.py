@@ -7,9 +7,9 @@ import sys
 import numpy as np
 import pytest
 
-from gradsharding._site.adapters import Place, Rounds, send
-from gradsharding._site.adapters.rounds import unnamed_statistics
 from gradsharding.errors import ResourceError
+from gradsharding.flower_nvflare import Place, Rounds, send
+from gradsharding.flower_nvflare.rounds import unnamed_statistics
 from gradsharding_reducer.methods import METHODS, built_in
 
 
@@ -92,3 +92,7 @@ def test_positional_statistics_are_reported(name, shapes, aggregation, is_warned
     arrays = {name.format(number): np.zeros(shape) for number, shape in enumerate(shapes)}
     warning = unnamed_statistics(arrays, aggregation)
     assert (warning and warning.code) == ("BuffersUnmatched" if is_warned else None)
+
+
+def test_place_keeps_the_path_that_exported_nvflare_jobs_store():
+    assert Place.__module__ == "gradsharding.flower_nvflare.place"

@@ -11,13 +11,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from gradsharding._site.adapters.models import fetch, send
-from gradsharding._site.adapters.place import Place
 from gradsharding.api.series import KIND, parse_series
 from gradsharding.api.spec import API_VERSION
 from gradsharding.errors import ModelWarning, ResourceError, RoundFailed
 from gradsharding.errors.reason import Reason
 from gradsharding.errors.reason.stored import read_reason
+from gradsharding.flower_nvflare.models import fetch, send
+from gradsharding.flower_nvflare.place import Place
 from gradsharding.formats.unnamed import unnamed_warning
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.custom import Custom

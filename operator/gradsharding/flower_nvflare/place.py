@@ -1,4 +1,8 @@
-"""The bucket that a server app and its client apps share."""
+"""The bucket that a server app and its client apps share.
+
+``Place`` must stay in this module, because exported NVFlare jobs name it by its path, and a job's
+sites may run another release than its server.
+"""
 
 from dataclasses import dataclass
 
