@@ -8,7 +8,10 @@ import signal
 from functools import partial
 from pathlib import Path
 
-from gradsharding._shared.store.embedded import EmbeddedStore
+try:
+    from gradsharding._shared.store.embedded import EmbeddedStore
+except ModuleNotFoundError:  # --revision names 0.11.0 or an earlier release
+    from gradsharding.store.embedded import EmbeddedStore
 
 if __name__ == "__main__":
     # Sync writes as `gradsharding store` does, unless --revision names a release that could not.
