@@ -1,4 +1,4 @@
-"""Model of `gradsharding/rounds/rules/complete.py`: state vectors one by one, then the model."""
+"""Model of `_coordinator/rounds/rules/complete.py`: state vectors one by one, then the model."""
 
 from collections import Counter
 from functools import partial

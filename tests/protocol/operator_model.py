@@ -1,4 +1,4 @@
-"""Model of `gradsharding/rounds/reconcile.py` for one operator and one round.
+"""Model of `_coordinator/rounds/reconcile.py` for one operator and one round.
 
 Each generator step is one store request. Between any two, the process may crash or pause, and a
 concurrent process (its twin) may act.

@@ -2,7 +2,7 @@
 
 No call outlives the map, whether it returns, fails or is interrupted, so a caller may then close
 what the calls use. A caller that needs another policy for errors wraps its function:
-``client/connection/parallel.py`` cancels running calls, and ``members/documents.py`` carries on.
+``transport/connection/parallel.py`` cancels running calls, and ``members/documents.py`` carries on.
 ``parallel_map`` returns all results at once, and ``results_in_order`` streams them.
 """
 

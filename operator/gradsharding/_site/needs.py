@@ -1,7 +1,7 @@
 """Calculate the disk space and traffic of a site that runs ``join``.
 
 The steps below list the large files that exist together. They follow ``joining/`` and
-``client/series/transfers/``, and a test compares them with the files of real rounds. Headers and
+``federation/transfers/``, and a test compares them with the files of real rounds. Headers and
 config files are left out, so a figure is slightly too low rather than too high.
 """
 

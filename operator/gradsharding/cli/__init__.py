@@ -1,6 +1,7 @@
 """The command-line interface. The entry point, ``main``, needs only the standard library.
 
-Start at ``app.py``, which registers ``commands/``. They call the SDK, and render with ``ui/``.
+Start at ``app.py``, which registers ``commands/``. They call ``_tools/``, and render with
+``ui/`` and ``reports/``.
 """
 
 from __future__ import annotations

@@ -127,9 +127,8 @@ class Federation:
             raise TypeError("secure aggregation needs both identity and roster")
         pinned = None
         if identity is not None and roster is not None:
-            from gradsharding._site.federation.secure.pinned_site import (
-                PinnedSite,  # loads cryptography
-            )
+            # Only here, because it loads cryptography.
+            from gradsharding._site.federation.secure.pinned_site import PinnedSite
 
             pinned = PinnedSite(Path(identity).absolute(), roster)
         state_dir = None if state_dir is None else Path(state_dir).absolute()

@@ -1,4 +1,4 @@
-"""What every SDK call shares: arguments, connections, progress and results.
+"""What every tool shares: arguments, connections, progress and results.
 
 Start at ``runtime.py``.
 """

@@ -1,4 +1,4 @@
-"""Compare one block of a round's outputs with the reference."""
+"""Compute the reference for one block of a round's outputs, and compare the two."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Terminal and HTML output: progress, tables and reports. Start at ``terminal.py``."""
+"""Terminal output: progress, tables and messages. Start at ``terminal.py``."""

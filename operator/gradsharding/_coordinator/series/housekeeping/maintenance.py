@@ -19,9 +19,7 @@ from gradsharding._coordinator.series.history_limits import DEFAULT_LIMITS, Hist
 from gradsharding._coordinator.series.housekeeping.absence import AbsenceTracker
 from gradsharding._coordinator.series.housekeeping.pending_writes import PendingWrites
 from gradsharding._coordinator.series.housekeeping.pruning import Pruning
-from gradsharding._coordinator.series.housekeeping.retention import (
-    RankingInDoubt,
-)
+from gradsharding._coordinator.series.housekeeping.retention import RankingInDoubt
 from gradsharding._coordinator.series.prefix_owner import PrefixOwners
 from gradsharding._coordinator.series.progress import SeriesProgress
 from gradsharding._coordinator.series.ranking.ranker import Ranker

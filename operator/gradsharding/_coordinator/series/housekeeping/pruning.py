@@ -14,14 +14,10 @@ from gradsharding._coordinator.series.housekeeping.retention import (
 )
 from gradsharding._coordinator.series.prefix_owner import PrefixOwners
 from gradsharding._coordinator.series.ranking.ranker import Ranker
-from gradsharding._coordinator.series.summary import (
-    Summary,
-)
+from gradsharding._coordinator.series.summary import Summary
 from gradsharding._shared.store import Bucket
 from gradsharding.api.series import RetentionSpec, SeriesSpec
-from gradsharding.errors import (
-    ModelWarning,
-)
+from gradsharding.errors import ModelWarning
 
 _log = logging.getLogger("gradsharding.series")
 

@@ -180,9 +180,8 @@ class Store(Access):
 
     def has_write_quorum(self, key: str) -> bool:
         """Check whether a new multipart upload of this key takes a part."""
-        from gradsharding._shared.store.s3.s3_bucket import (
-            S3Bucket,  # importing the client stays fast
-        )
+        # Only here, so that importing the client stays fast.
+        from gradsharding._shared.store.s3.s3_bucket import S3Bucket
 
         try:
             check_new_upload(S3Bucket(self._transport), key)
