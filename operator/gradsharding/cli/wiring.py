@@ -52,9 +52,7 @@ def _printing_resource_warnings() -> Iterator[None]:
             show_other(message, *arguments, **options)
 
     with warnings.catch_warnings():
-        warnings.filterwarnings(
-            "always", category=ModelWarning, module=r"gradsharding\.(api|_tools)"
-        )
+        warnings.filterwarnings("always", category=ModelWarning, module=r"gradsharding\._tools")
         warnings.showwarning = show
         yield
 

@@ -69,7 +69,7 @@ def run_trial(
         GradsShardingError: The model or the series file is invalid, or the store has failed.
     """
     check_job(job, folder.path)
-    with folder.claimed(), _reading_quietly(), overwriting(job, folder):
+    with folder.claimed(), overwriting(job, folder):
         record = folder.read_record()
         if record is not None:
             check_options(job, folder, record, on_event)
@@ -82,14 +82,6 @@ def run_trial(
                 resume_series(job, folder, record, client_for(store), runtime, on_event)
             runtime = replace(runtime, method=write_method(job, folder))
             return _finish(job, folder, store, runtime, on_event, poll_seconds)
-
-
-@contextmanager
-def _reading_quietly() -> Iterator[None]:
-    """The series file is read many times, but its warnings are reported once."""
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", category=ModelWarning, module=r"gradsharding\.api")
-        yield
 
 
 def _finish(
