@@ -108,7 +108,7 @@ def test_region_encryption_and_an_intermediate_ca_need_no_settings(start):
 def test_retention_frees_a_bucket_that_is_over_its_quota(start, kind, restarts):
     minio, study = start()
     client = minio.store.minio
-    runner = begin(study, 5)
+    runner = begin(study, 5, "north,south --keep-updates all")
     for number in (1, 2, 3, 4):
         study.release(number)
     study.wait_until_training(5)
