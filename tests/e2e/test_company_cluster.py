@@ -5,6 +5,7 @@ The servers are processes beside the cluster, so ``minio`` and ``nginx`` must be
 
 import re
 import time
+from collections import Counter
 from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from urllib.parse import urlsplit
@@ -172,18 +173,21 @@ FAULTS = {
 
 
 def open_uploads(company):
-    """Ask each server, because MinIO lists only the uploads of the one that responds."""
+    """Ask each server, because MinIO lists only the uploads of the one that responds.
+
+    A server that was down during an abort keeps listing that upload, so a second one must agree.
+    """
     keys = {re.sub(r"^\S+ \d+ /[^/]+/(\S*) .*", r"\1", line) for line in company.minio.requests()}
     tensors = sorted(key for key in keys if key.endswith(".safetensors"))
     assert len(tensors) > len(ROUNDS) * len(SITES)
-    found = set()
+    found = Counter()
     for server in SERVERS:
         endpoint = company.minio.endpoint_of(server)
         with closing(boto3.Session(*KEYS).client("s3", endpoint_url=endpoint)) as client:
             for key in tensors:
                 page = client.list_multipart_uploads(Bucket=company.study.name, Prefix=key)
-                found.update(upload["Key"] for upload in page.get("Uploads", ()))
-    return found
+                found.update((key, upload["UploadId"]) for upload in page.get("Uploads", ()))
+    return {key for (key, _), servers in found.items() if servers > 1}
 
 
 def test_series_loses_nothing_under_a_companys_rules_and_faults(company):
