@@ -101,7 +101,9 @@ def test_pretrained_model_is_aggregated_on_lambda(desk, checkpoints, task_root, 
     )
     assert downloaded["checked"] == "sha256"
     assert_weighted_mean(model, checkpoints)
-    assert not [request for request in store.requests if request.status == 403]
+    # upload-urls tries to copy through a URL, to see that the store refuses.
+    (refused,) = [request for request in store.requests if request.status == 403]
+    assert refused.key.endswith("/urls-copy-nothing/own")
 
 
 def assert_weighted_mean(model, checkpoints):
