@@ -7,8 +7,10 @@ from support import series_kit
 from support.authority import Authority
 from support.round_kit import manifest, tensors, upload
 
+ROUND = manifest(updates_maxCount=3)  # or it would wait for its deadline
 
-@pytest.mark.parametrize("document", [manifest(), series_kit.series()], ids=["round", "series"])
+
+@pytest.mark.parametrize("document", [ROUND, series_kit.series()], ids=["round", "series"])
 def test_run_keeps_the_content(bucket, command, tmp_path, monkeypatch, document):
     bundle = tmp_path / "ca.crt"
     bundle.write_text(Authority("root").pem)
