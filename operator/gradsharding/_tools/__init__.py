@@ -1,1 +1,1 @@
-"""What the commands and ``gradsharding.sdk`` do. The operator needs none of it."""
+"""The implementation of the commands and ``gradsharding.sdk``. The operator does not import it."""

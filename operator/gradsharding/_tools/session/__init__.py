@@ -1,4 +1,4 @@
-"""What every tool shares: arguments, connections, progress and results.
+"""Arguments, connections, progress and results, shared by all tools.
 
 Start at ``runtime.py``.
 """

@@ -59,7 +59,7 @@ class Pruning:
 
     @property
     def kept_rounds(self) -> int:
-        """How many of the newest successful rounds ``prune`` must be given."""
+        """The number of recent successful rounds that ``prune`` needs in ``kept``."""
         return self._retention.rounds or self._retention.updates or 1
 
     @property
