@@ -99,7 +99,7 @@ def test_init_writes_series_without_credentials(init, bucket, prefix, seaweedfs)
     assert (first.updates.min_count, first.updates.max_count) == (2, 3)
     assert series.template["updates"]["selection"] == "Rotating"
     assert (first.store.endpoint, first.output.config_from) == (seaweedfs.endpoint, None)
-    assert bucket.get(series.initial_model) == Path("first.safetensors").read_bytes()
+    assert_tensors(bucket.get(series.initial_model), TENSORS)
     assert f"s3://transfers/{prefix}latest.json --final final/" in out
     for secret in (seaweedfs.access_key, seaweedfs.secret_key):
         assert secret not in Path("series.yaml").read_text() + out
@@ -533,14 +533,24 @@ def test_init_says_what_the_series_will_store(init, options, total):
     assert total in out + err
 
 
-def test_repeated_init_accepts_a_model_with_or_without_its_order(init, bucket, prefix):
-    np.savez("unsorted.npz", weight=np.ones(2), bias=np.zeros(2))
-    np.savez("sorted.npz", bias=np.zeros(2), weight=np.ones(2))
-    assert [init("unsorted.npz")[0] for _ in range(2)] == [0, 0]
+def without_order(body):
+    """Return the model as releases up to 0.11.0 stored it, if they wrote its header."""
+    start = 8 + int.from_bytes(body[:8], "little")
+    header = re.sub(rb',?"tensor_order":"[^"]*"', b"", body[8:start]).rstrip()
+    header += b" " * (-len(header) % 8)
+    return len(header).to_bytes(8, "little") + header + body[start:]
+
+
+@pytest.mark.parametrize("model", ["initial.npz", "first.safetensors", "model"])
+def test_repeated_init_accepts_a_model_with_or_without_its_order(init, bucket, prefix, model):
+    np.savez("initial.npz", weight=np.ones(2), bias=np.zeros(2))
+    sharded_folder()
+    assert [init(model)[0] for _ in range(2)] == [0, 0]
     key = read_series().initial_model
     assert b"tensor_order" in bucket.get(key)
 
-    bucket.delete([key])
-    assert init("sorted.npz")[0] == 0  # which stores what earlier releases made of either
-    assert init("unsorted.npz")[0] == 0
-    assert b"tensor_order" not in bucket.get(key)
+    is_copied = model.endswith(".safetensors")
+    earlier = Path(model).read_bytes() if is_copied else without_order(bucket.get(key))
+    bucket.put(key, earlier)
+    assert init(model)[0] == 0
+    assert bucket.get(key) == earlier

@@ -10,6 +10,8 @@ import pytest
 from gradsharding import sdk
 from gradsharding._tools.session.resources import read_series
 from gradsharding.formats.metadata.buffers import BUFFERS
+from gradsharding.formats.metadata.loaders import ORDER
+from gradsharding.formats.metadata.order import order_mark
 from gradsharding.formats.metadata.preparation import labels_mark
 from gradsharding.formats.safetensors import write_packed
 
@@ -67,7 +69,7 @@ def init(store, command):
 def test_mark_becomes_the_setting_and_is_not_stored(init, store, mark, options, expected):
     for _ in range(2):
         assert init(mark, *options) == (expected, [])
-    assert store.get("s/0/model.safetensors") == model()
+    assert store.get("s/0/model.safetensors") == model(more=order_mark(list(SIZES), ORDER))
 
 
 def test_classifier_that_is_saved_again_equals_the_stored_one(store, command):

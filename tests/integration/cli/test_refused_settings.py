@@ -112,6 +112,18 @@ def test_mean_of_only_integers_is_refused_and_works_in_f64(bucket, run):
     assert 3 * model["n"] == pytest.approx([14])
 
 
+def test_modular_sum_starts_from_only_integers(bucket, run):
+    for key, count in [("0", 0), ("1/updates/0", 5), ("1/updates/1", 5), ("1/updates/2", 4)]:
+        content = safetensors.numpy.save({"n": np.full(1, count, "u4")}, {"num_examples": "1"})
+        bucket.put(f"digits/{key}.safetensors", content)
+    aggregation = {"method": "ModularSum", "weighting": "Uniform", "invalidUpdatePolicy": "Fail"}
+
+    status, err = run(template={"aggregation": aggregation, "output": OUTPUT})
+
+    assert status == 0, err
+    assert safetensors.numpy.load(bucket.get("digits/1/model.safetensors"))["n"].tolist() == [14]
+
+
 @pytest.mark.parametrize(
     ("method", "name", "value"),
     [

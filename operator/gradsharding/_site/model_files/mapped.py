@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import re
 import sys
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
@@ -16,9 +15,6 @@ if TYPE_CHECKING:
     import os
 
     from numpy.typing import NDArray
-
-POSITION = re.compile(r"(arr_)?[0-9]{1,9}(\.[0-9]{1,9})*")
-"""The name of an array in a list or in nested lists, from ``save_update`` or ``numpy.savez``."""
 
 NO_MAPPING = (errno.ENODEV, errno.ENOSYS, errno.ENOTSUP, errno.EINVAL)
 """How network, cluster and FUSE file systems report that they cannot map a file."""
@@ -51,7 +47,7 @@ def _load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
     from gradsharding._site.model_files.locating import locate
     from gradsharding._site.model_files.reading import decoded_tensors
     from gradsharding.formats.metadata.loaders import ORDER
-    from gradsharding.formats.metadata.order import in_marked_order
+    from gradsharding.formats.metadata.order import in_marked_order, in_unmarked_order
 
     model = locate(path)
     arrays: dict[str, NDArray[Any]] = {}
@@ -66,12 +62,8 @@ def _load(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
             values = decoded.get(tensor.name, data[tensor.start : tensor.end])
             values.flags.writeable = False
             arrays[tensor.name] = values.view(numpy_dtype(tensor.dtype)).reshape(tensor.shape)
-    if ORDER in model.metadata:
-        return {name: arrays[name] for name in in_marked_order(arrays, model.metadata[ORDER])}
-    if all(POSITION.fullmatch(name) for name in arrays):
-        # Files are ordered by dtype and by name as text, which puts 10 before 2.
-        return {name: arrays[name] for name in sorted(arrays, key=_indexes)}
-    return arrays
+    names = in_marked_order(in_unmarked_order(arrays), model.metadata.get(ORDER, ""))
+    return {name: arrays[name] for name in names}
 
 
 def map_or_read(file: IO[bytes], start: int = 0) -> NDArray[Any]:
@@ -85,10 +77,6 @@ def map_or_read(file: IO[bytes], start: int = 0) -> NDArray[Any]:
             raise
     file.seek(start)
     return np.frombuffer(file.read(), np.uint8)
-
-
-def _indexes(name: str) -> list[int]:
-    return [int(index) for index in name.removeprefix("arr_").split(".")]
 
 
 def numpy_dtype(name: str) -> Any:

@@ -17,7 +17,7 @@ from gradsharding._site.pytorch.state import ALL, State
 from gradsharding._site.pytorch.tensors import Converted, chunks, dtype_of, identity, without_ties
 from gradsharding.errors import UpdateError
 from gradsharding.formats import safetensors
-from gradsharding.formats.metadata.order import SAVED_ORDER, order_mark
+from gradsharding.formats.metadata.order import saved_order_mark
 
 if TYPE_CHECKING:
     import os
@@ -102,7 +102,7 @@ def plan_save(
             left = file
     plan = _plan(state, ordered, tensors, naming, base, chunk_bytes)
     dtypes = {name: layout[name][0] for name in ordered if name in layout}
-    order = order_mark(dtypes, SAVED_ORDER) if like is None else {}
+    order = saved_order_mark(dtypes) if like is None else {}
     return plan._replace(base=left, metadata=plan.metadata | order)
 
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from gradsharding._shared.transfer_sizes import PART_BYTES
-from gradsharding._site.model_files.mapped import POSITION
 from gradsharding._site.transport.connection.access import Access
 from gradsharding._site.transport.objects.options import Progress, UploadOptions
 from gradsharding._site.transport.objects.sending import send
@@ -43,7 +42,12 @@ from gradsharding.formats.metadata.buffers import BUFFERS, mark_in
 from gradsharding.formats.metadata.content import is_marked_deltas
 from gradsharding.formats.metadata.encoding import not_a_model
 from gradsharding.formats.metadata.loaders import ORDER, ties
-from gradsharding.formats.metadata.order import SAVED_ORDER, in_marked_order, order_mark
+from gradsharding.formats.metadata.order import (
+    SAVED_ORDER,
+    in_marked_order,
+    in_unmarked_order,
+    order_mark,
+)
 from gradsharding.formats.metadata.preparation import PREPARATION
 from gradsharding.formats.names import (
     LOADED_STEMS,
@@ -52,7 +56,6 @@ from gradsharding.formats.names import (
     is_config_path,
     weights_stem,
 )
-from gradsharding_reducer.task import DTYPES
 
 _LOADED = re.compile(
     r"""(   # transformers, PEFT and quantizers
@@ -240,29 +243,30 @@ def upload_initial_model(
 
 
 def _with_order(weights: Content, source: Path, metadata: Mapping[str, str]) -> Content | None:
-    """Add the user's order of the tensors, or return None if it is unknown or needs no mark."""
+    """Add the user's order of the tensors, or return None if there is none to add."""
     header = header_of(weights, safetensors, HEADER_LIMIT)
-    dtypes = {tensor.name: tensor.dtype for tensor in header.tensors}
+    stored = {tensor.name for tensor in header.tensors}
     names = []
     if source.name.lower().endswith(".npz") and needs_conversion(source):
-        names = names_before_conversion(source)
+        names = [name for name in names_before_conversion(source) if name in stored]
     elif SAVED_ORDER in metadata:
-        names = in_marked_order(dtypes, metadata[SAVED_ORDER])
-    mark = order_mark({name: dtypes[name] for name in names if name in dtypes}, ORDER)
+        names = in_marked_order([tensor.name for tensor in header.tensors], metadata[SAVED_ORDER])
+    mark = order_mark(names, ORDER)
     if not mark:
         return None
     front = safetensors.write(header.tensors, {**header.metadata, **mark})
     return ContentWithHeader(front, [(weights, header.data_start, weights.size)])
 
 
-def _unsorted_mark(files: Sequence[ModelFile], metadata: Mapping[str, str]) -> dict[str, str]:
-    """Mark the order in which ``load`` reads these files, if the sites' updates would lose it."""
-    tensors = [tensor for _, header in files for tensor in header.tensors]
-    as_sites_write = sorted(tensors, key=lambda tensor: (-DTYPES[tensor.dtype], tensor.name))
-    is_list = all(POSITION.fullmatch(tensor.name) for tensor in tensors)
-    if tensors == as_sites_write or is_list or ORDER in metadata:
+def _file_order_mark(files: Sequence[ModelFile], metadata: Mapping[str, str]) -> dict[str, str]:
+    """Mark the order in which ``load`` reads these files, unless they have a mark.
+
+    Even sorted names need one, because a site puts the tensors that it keeps after the others.
+    """
+    if ORDER in metadata:
         return {}
-    return order_mark({tensor.name: tensor.dtype for tensor in tensors}, SAVED_ORDER)
+    names = [tensor.name for _, header in files for tensor in header.tensors]
+    return order_mark(in_unmarked_order(names), SAVED_ORDER)
 
 
 def _without_ties(weights: Content) -> Content | None:
@@ -350,4 +354,4 @@ def _single_file(
             whole = ContentWithHeader(safetensors.write(header.tensors, kept), [data])
         else:
             whole = file
-        yield whole, warnings, {**_unsorted_mark(files, metadata), **metadata}
+        yield whole, warnings, {**_file_order_mark(files, metadata), **metadata}

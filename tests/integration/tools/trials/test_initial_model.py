@@ -5,11 +5,15 @@ import pytest
 from safetensors.numpy import save_file
 
 from gradsharding._site.model_files.locating import locate
+from gradsharding._tools.session.resources import read_series
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.trials.folder import TrialFolder
+from gradsharding._tools.trials.trial_store import runtime_for, start_store
 from gradsharding.client import load
 from gradsharding.errors import ResourceError
 from gradsharding.formats.metadata.loaders import ORDER
 from gradsharding.numpy import save_update
-from gradsharding.trials import simulate
+from gradsharding.trials import TrialFailed, simulate
 
 pytestmark = pytest.mark.server
 
@@ -46,29 +50,35 @@ def test_sorted_names_of_several_dtypes_need_the_mark_too(tmp_path):
     assert first_values(trial.model) == [("bias", 0), ("weight", 2)]
 
 
-def test_sorted_model_is_stored_without_an_order(tmp_path):
-    save_file(INITIAL, tmp_path / "initial.safetensors")
-    trial = run(tmp_path / "initial.safetensors", tmp_path / "trial", rounds=1)
-    assert ORDER not in locate(trial.model).metadata
-
-
 def test_arrays_keep_their_order_when_the_trial_resumes(tmp_path):
     run(INITIAL, tmp_path, rounds=1)
     trial = run(INITIAL, tmp_path)
     assert first_values(trial.model) == [("weight", 0), ("scale", 2), ("bias", 4)]
 
 
+def start_without_an_order(file, directory):
+    """Run the first round from a model that is stored as by releases up to 0.11.0."""
+    save_update(dict(sorted(INITIAL.items())), file, num_examples=None)
+    with pytest.raises(TrialFailed):
+        simulate(file, train=lambda *_: 1 / 0, sites=1, rounds=1, workers=0, directory=directory)
+    folder = TrialFolder(directory)
+    series = read_series(folder.series)
+    with start_store(folder, folder.read_record()) as store:
+        bucket, _ = runtime_for(store, Runtime()).buckets(series.round(1, None))
+        bucket.put(series.initial_model, file.read_bytes())
+    trial = run(file, directory, rounds=1)
+    assert ORDER not in locate(trial.model).metadata
+
+
 def test_trial_that_stored_no_order_still_passes_it(tmp_path):
-    save_update(dict(sorted(INITIAL.items())), tmp_path / "sorted.safetensors", num_examples=None)
-    run(tmp_path / "sorted.safetensors", tmp_path / "trial", rounds=1)  # as earlier releases did
+    start_without_an_order(tmp_path / "sorted.safetensors", tmp_path / "trial")
     trial = run(INITIAL, tmp_path / "trial")
     assert first_values(trial.model) == [("bias", 0 + 2), ("scale", 1 + 1), ("weight", 2 + 0)]
 
 
 def test_saved_file_has_the_order_of_its_arrays_only_in_a_new_trial(tmp_path):
     file = tmp_path / "initial.safetensors"
-    save_update(dict(sorted(INITIAL.items())), file, num_examples=None)  # as earlier releases did
-    run(file, tmp_path / "older", rounds=1)
+    start_without_an_order(file, tmp_path / "older")
     save_update(INITIAL, file, num_examples=None)
 
     older = run(file, tmp_path / "older")

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 from support.memory_store import MemoryStore
-from support.stepped_series import SteppedSeries, initial_tensors, model_key, update_key
+from support.stepped_series import SteppedSeries, initial_tensors, model_key, noise, update_key
 
 from gradsharding._site.joining.calls import score_model, train_round
 from gradsharding._site.joining.errors import SetupError, TrainerFailed
@@ -112,7 +112,7 @@ def test_weights_have_the_initial_order_in_every_round(tmp_path, compression):
     with MemoryStore() as store:
         series = SteppedSeries(store.bucket("federation"), tmp_path, compression=compression)
         initial = {name: np.zeros(1, np.float32) for name in names}
-        mark = order_mark(dict.fromkeys(names, "F32"), ORDER)
+        mark = order_mark(names, ORDER)
         series.bucket.put(model_key(0), safetensors.numpy.save(initial, mark))
         series.publish()
         for _ in range(2):
@@ -120,6 +120,24 @@ def test_weights_have_the_initial_order_in_every_round(tmp_path, compression):
             series.close(others=0)
         series.download(series.client())
     assert [*orders, list(load(series.model))] == [names] * 3
+
+
+def test_series_without_a_recorded_order_passes_the_sorted_one(tmp_path):
+    orders = []
+
+    def train(weights, _site):
+        orders.append(list(weights))
+        return dict(reversed(weights.items())), 1
+
+    with MemoryStore() as store:
+        series = SteppedSeries(store.bucket("federation"), tmp_path, compression=None)
+        initial = {name: np.ones(1, np.float32) for name in ("weight", "scale", "bias")}
+        series.bucket.put(model_key(0), safetensors.numpy.save(initial))
+        series.publish()
+        for _ in range(2):
+            train_once(series, train)
+            series.close(others=0)
+    assert orders == [["bias", "scale", "weight"]] * 2
 
 
 def test_outage_is_raised_and_the_next_call_does_not_train_again(series):
@@ -208,6 +226,26 @@ def warnings_of(series, trainer, rounds=2, **options):
             train_round(federation, JoinOptions(trainer, **options), workspace, events.append)
         series.close(others=0)
     return [event.message for event in events if isinstance(event, Problem)]
+
+
+@pytest.mark.parametrize(
+    "fit",
+    [lambda _: noise(7, 1), lambda round_: noise(round_, 1), lambda round_: noise(round_, 1e7)],
+    ids=["closed form", "unrelated to the model", "large sums"],
+)
+def test_result_that_is_no_training_step_is_quiet(tmp_path, fit):
+    def train(weights, site):
+        return weights | {"w": fit(site.round)}, 1
+
+    with MemoryStore() as store:
+        series = SteppedSeries(store.bucket("federation"), tmp_path, compression=None)
+        for number in (1, 2, 3):
+            other = initial_tensors() | {"w": 3 * fit(number)}
+            body = safetensors.numpy.save(other, {"num_examples": "1"})
+            series.bucket.put(update_key(number, "b"), body)
+        assert warnings_of(series, FunctionTrainer(train, "a"), rounds=3) == []
+        final = safetensors.numpy.load(series.bucket.get(model_key(3)))
+    np.testing.assert_allclose(final["w"], 2 * fit(3), rtol=1e-6)
 
 
 def test_generator_depends_on_the_seed_the_site_and_the_round(series):

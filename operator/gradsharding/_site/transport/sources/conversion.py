@@ -91,6 +91,7 @@ def names_before_conversion(source: Path) -> list[str]:
 
     A checkpoint's list also has the names of its other entries.
     """
+    source, key = split_selection(source)
     if source.name.lower().endswith(".npz"):
         import zipfile  # imported here, so that importing the client stays fast
 
@@ -100,6 +101,8 @@ def names_before_conversion(source: Path) -> list[str]:
     state = _load_shards(_shards(source)) if is_index else _load(source)
     from gradsharding._site.pytorch.state import ALL, nested_mappings
 
+    if key is not None:
+        state = nested_mappings(state)[key]
     names: list[str] = []
     for mapping in (state, *nested_mappings(state).values()):
         spelled = [str(name) for name in mapping]
