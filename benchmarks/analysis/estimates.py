@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 CLIENTS = 20
 _HEADER_BYTES = 8_000
-_BEFORE_SAMPLING = ("0.8.0", "0.10.0")
-"""The releases of the stored rounds that have a price, and whose coordinator sampled no values."""
+_BEFORE_SAMPLING = "0.8.0"
+"""The release of the stored rounds that have a price, and whose coordinator sampled no values."""
 
 
 class Prediction(NamedTuple):
@@ -81,7 +81,7 @@ def added_reads(release: str, has_base: bool = False) -> int:
 
     The coordinator samples every update and the base, and reads the list of sites that get a view.
     """
-    if release not in _BEFORE_SAMPLING:
+    if release != _BEFORE_SAMPLING:
         return 0
     return SAMPLED_TENSORS * (CLIENTS + has_base) + 1
 

@@ -3,7 +3,8 @@
 import pytest
 from analysis import estimates, table_rows
 from analysis.table_cells import OURS
-from harness.results import TABLE_RESULTS, read_json
+from harness.results import DIRECTORY, TABLE_RESULTS, read_json
+from reporting.formatting import processor
 
 from gradsharding._coordinator.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
 
@@ -13,30 +14,49 @@ def table():
     return table_rows.models(read_json(TABLE_RESULTS))
 
 
+@pytest.fixture(scope="module")
+def on_calibrated_processor(table):
+    """The layouts whose rounds ran on the processor that the estimates assume."""
+    (calibration,) = read_json(DIRECTORY / "micro/cpu_times.json")
+    assumed = processor(calibration["surroundings"])
+    return [model.layout for model in table.values() if processor(model.surroundings) == assumed]
+
+
 def time_tolerance(planned):
     """The longest round is a known overestimate of 30.1%."""
     cell = (planned.layout.name, planned.memory_mib, planned.max_concurrency)
     return 0.302 if cell == ("synthetic 5 GB", 128, 4) else 0.3
 
 
-def test_estimates_are_close_to_the_measured_rounds(table):
-    predictions = estimates.predictions(table)
-    assert {row.planned.encoding for row in predictions} >= {None, "int8", "int1"}
-    for row in predictions:
-        cell = (row.planned.layout.name, row.planned.encoding, row.planned.memory_mib)
-        assert abs(row.cost_error) <= 0.3, cell
-        assert abs(row.function_error) <= time_tolerance(row.planned), cell
-
-
-def test_whole_rounds_are_close_at_the_latency_of_the_emulation(table):
+def errors(table):
+    """Yield each planned round, and the errors of its cost, functions' time and whole time."""
     predictions = estimates.predictions(table)
     for row in predictions:
-        layout = row.planned.layout
         # The latency comes from the other models, so that no round predicts itself.
-        others = [other for other in predictions if other.planned.layout != layout]
+        others = [other for other in predictions if other.planned.layout != row.planned.layout]
         latency = estimates.emulation_latency(others)
-        cell = (layout.name, row.planned.encoding, row.planned.memory_mib)
-        assert abs(row.time_error_at(latency)) <= time_tolerance(row.planned), cell
+        yield row.planned, row.cost_error, row.function_error, row.time_error_at(latency)
+
+
+def test_estimates_are_close_on_the_processor_that_they_assume(table, on_calibrated_processor):
+    encodings = set()
+    for planned, cost, functions, whole in errors(table):
+        if planned.layout not in on_calibrated_processor:
+            continue
+        encodings.add(planned.encoding)
+        cell = (planned.layout.name, planned.encoding, planned.memory_mib)
+        assert abs(cost) <= 0.3, cell
+        assert max(abs(functions), abs(whole)) <= time_tolerance(planned), cell
+    assert encodings == {None, "int8", "int1"}
+
+
+def test_faster_processor_beats_the_estimates_mainly_in_small_functions(table):
+    for planned, *found in errors(table):
+        cell = (planned.layout.name, planned.encoding, planned.memory_mib)
+        # With more memory, a plain round waits for the network and not for the processor.
+        waits_for_processor = planned.memory_mib < 512 or planned.encoding
+        assert min(found) >= -0.3, cell
+        assert max(found) <= (0.6 if waits_for_processor else 0.35), cell
 
 
 def test_slowdowns_exclude_the_mean_and_count_each_pair():
