@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors import safe_open
 from safetensors.numpy import load, save, save_file
 from support.encoded_updates import encoded_update
 
@@ -554,3 +555,18 @@ def test_repeated_init_accepts_a_model_with_or_without_its_order(init, bucket, p
     bucket.put(key, earlier)
     assert init(model)[0] == 0
     assert bucket.get(key) == earlier
+
+
+def test_order_is_added_with_the_format_that_loaders_then_require(init, bucket):
+    assert init("first.safetensors")[0] == 0
+    Path("stored.safetensors").write_bytes(bucket.get(read_series().initial_model))
+    with safe_open("stored.safetensors", "np") as file:
+        assert file.metadata().keys() == {"format", "tensor_order"}
+        assert file.metadata()["format"] == "pt"
+
+
+def test_torchao_model_keeps_all_room_for_its_metadata(init, bucket):
+    described = dict.fromkeys(TENSORS, '{"_type": "Tensor"}')
+    save_file(TENSORS, "ao.safetensors", described | {"tensor_names": json.dumps(list(TENSORS))})
+    assert init("ao.safetensors")[0] == 0
+    assert bucket.get(read_series().initial_model) == Path("ao.safetensors").read_bytes()

@@ -41,7 +41,7 @@ from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.buffers import BUFFERS, mark_in
 from gradsharding.formats.metadata.content import is_marked_deltas
 from gradsharding.formats.metadata.encoding import not_a_model
-from gradsharding.formats.metadata.loaders import ORDER, ties
+from gradsharding.formats.metadata.loaders import ORDER, TORCHAO_NAMES, ties
 from gradsharding.formats.metadata.order import (
     SAVED_ORDER,
     in_marked_order,
@@ -254,7 +254,9 @@ def _with_order(weights: Content, source: Path, metadata: Mapping[str, str]) -> 
     mark = order_mark(names, ORDER)
     if not mark:
         return None
-    front = safetensors.write(header.tensors, {**header.metadata, **mark})
+    # Loaders accept a file without metadata, but not metadata without a format.
+    own = header.metadata or safetensors.PYTORCH
+    front = safetensors.write(header.tensors, {**own, **mark})
     return ContentWithHeader(front, [(weights, header.data_start, weights.size)])
 
 
@@ -264,6 +266,8 @@ def _file_order_mark(files: Sequence[ModelFile], metadata: Mapping[str, str]) ->
     Even sorted names need one, because a site puts the tensors that it keeps after the others.
     """
     if ORDER in metadata:
+        return {}
+    if TORCHAO_NAMES in metadata:  # Its loader needs all the room that rounds have for metadata.
         return {}
     names = [tensor.name for _, header in files for tensor in header.tensors]
     return order_mark(in_unmarked_order(names), SAVED_ORDER)
