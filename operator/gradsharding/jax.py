@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, TypeVar, cast
+from typing import Any, Literal, cast
 
 from gradsharding._site.model_files.writing import CHUNK_BYTES
 from gradsharding.errors import UpdateError
@@ -24,8 +24,6 @@ from gradsharding.formats import quoted
 from gradsharding.formats.npy import TENSOR_NAME
 from gradsharding.numpy import chosen_arrays, replacements
 from gradsharding.numpy import save_update as save_arrays
-
-_Tree = TypeVar("_Tree")
 
 
 def save_update(
@@ -82,9 +80,9 @@ def save_update(
     )
 
 
-def load_aggregate(
-    tree: _Tree, path: str | os.PathLike[str], *, strict: bool = True, as_delta: bool = False
-) -> _Tree:
+def load_aggregate[Tree](
+    tree: Tree, path: str | os.PathLike[str], *, strict: bool = True, as_delta: bool = False
+) -> Tree:
     """Load a round's output into a copy of a pytree.
 
     Args:
@@ -113,7 +111,7 @@ def load_aggregate(
         # Keep an uncommitted array uncommitted, so that JAX can still move it.
         return jax.device_put(new, leaf.sharding if leaf.committed else None)
 
-    return cast("_Tree", jax.tree_util.tree_map_with_path(placed, tree))
+    return cast("Tree", jax.tree_util.tree_map_with_path(placed, tree))
 
 
 def _leaves(tree: Any) -> list[tuple[str, Any]]:

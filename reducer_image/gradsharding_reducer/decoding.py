@@ -12,7 +12,7 @@ An update's own NaN and infinities pass through, and the fold classifies them as
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from gradsharding_reducer.encoding import Window
     from gradsharding_reducer.findings import Findings
 
-    Row: TypeAlias = "Bytes | EncodedRow"
+    type Row = "Bytes | EncodedRow"
     """One update's bytes of a block."""
-    Values: TypeAlias = "NDArray[Any] | EncodedValues"
+    type Values = "NDArray[Any] | EncodedValues"
     """Consecutive elements of one update, all of one output dtype."""
 
 _NUMPY_ELEMENTS = 32 * BLOCK

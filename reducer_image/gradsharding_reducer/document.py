@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 MAX_FLOAT = sys.float_info.max
 MAX_INTEGER = 2**63
@@ -38,9 +38,6 @@ def canonical_json(document: Any) -> bytes:
         ValueError: The document contains NaN or an infinity.
     """
     return json.dumps(document, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
-
-
-T = TypeVar("T")
 
 
 class Reader:
@@ -106,7 +103,7 @@ class Reader:
             raise ContractError(f"{self._path}.{name} must be a list of strings")
         return tuple(values)
 
-    def choice(self, name: str, kinds: type[T]) -> T:
+    def choice[T](self, name: str, kinds: type[T]) -> T:
         value = self.string(name)
         try:
             return kinds(value)  # type: ignore[call-arg]
@@ -135,7 +132,7 @@ class Reader:
             yield reader
             reader.end()
 
-    def tuples(self, name: str, make: Callable[..., T], *types: type) -> tuple[T, ...]:
+    def tuples[T](self, name: str, make: Callable[..., T], *types: type) -> tuple[T, ...]:
         """Convert fixed-length lists, such as extents, with ``make``. Integers are 0 to 2^63.
 
         Rows are replaced in place: a task may have 100,000 of them, and a second copy would
@@ -146,7 +143,7 @@ class Reader:
             if (
                 not isinstance(row, list)
                 or len(row) != len(types)
-                or not all(map(_is_plain, row, types))
+                or not all(map(_is_plain, row, types, strict=True))
             ):
                 raise ContractError(
                     f"{self._path}.{name}[{i}] must be a list of {', '.join(type_.__name__ for type_ in types)}"

@@ -7,7 +7,7 @@ memory supplied by the caller. Elements read from a store need not be aligned.
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
@@ -20,9 +20,9 @@ from gradsharding_reducer.tiles import SCRATCH_BYTES, TILE
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    Bytes: TypeAlias = NDArray[np.uint8]
-    Doubles: TypeAlias = NDArray[np.float64]
-    Flags: TypeAlias = NDArray[np.bool_]
+    type Bytes = NDArray[np.uint8]
+    type Doubles = NDArray[np.float64]
+    type Flags = NDArray[np.bool_]
 
 _EXACT = 2**53
 """float64 represents every integer up to this magnitude exactly."""

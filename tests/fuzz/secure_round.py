@@ -93,7 +93,7 @@ def read_signed_body(data):
     """Sign a message again, as a member can, so that its body reaches the code behind the check."""
     try:
         body = base64.b64decode(json.loads(data)["signed"])[64:]
-    except (ValueError, RecursionError, LookupError, TypeError):
+    except ValueError, RecursionError, LookupError, TypeError:
         body = data
 
     def read(transcript, messages):
@@ -111,7 +111,7 @@ def rosters():
 def read_roster(data):
     try:
         document = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ResourceError("not JSON, which the roster's container rejects") from None
     return Roster.from_document(document)
 

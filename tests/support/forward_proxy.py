@@ -143,7 +143,7 @@ class _RelayHandler(socketserver.StreamRequestHandler):
         try:
             port, tls = proxy.routes[authority, is_tunnel]
             server = socket.create_connection((proxy.address, port))
-        except (KeyError, OSError):
+        except KeyError, OSError:
             client.sendall(b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n")
             return
         with server:

@@ -121,7 +121,7 @@ def _read_header(body: BufferedIOBase, part_size: int) -> bytes:
 def _tensors(header: bytes) -> Header | None:
     try:
         entries = dict(json.loads(header[8:]))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
     entries.pop("__metadata__", None)
     return entries

@@ -15,7 +15,7 @@ def anonymous_bytes(status: Path) -> int:
     """Return the resident memory that no file backs, from a process's status. 0 if it has ended."""
     try:
         text = status.read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     sizes = re.findall(r"^Rss(?:Anon|Shmem):\s*(\d+) kB", text, re.MULTILINE)
     return 1024 * sum(map(int, sizes))

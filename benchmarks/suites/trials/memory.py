@@ -40,7 +40,7 @@ def tree_bytes(root: int, older: set[int]) -> int:
 def _proportional_bytes(pid: int) -> int:
     try:
         summary = Path(f"/proc/{pid}/smaps_rollup").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0  # The process has ended since the listing.
     found = re.search(rb"^Pss: +([0-9]+) kB", summary, re.MULTILINE)
     return 0 if found is None else int(found[1]) * 1024

@@ -2,14 +2,11 @@
 
 import re
 from collections.abc import Callable, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 MAX_RANGES = 12
 
 
-def abbreviate(items: Sequence[T], limit: int, show: Callable[[T], str] = str) -> str:
+def abbreviate[T](items: Sequence[T], limit: int, show: Callable[[T], str] = str) -> str:
     """Format items as ``a, b, c and 2 more``, showing at most ``limit`` of them."""
     return ", ".join(map(show, items[:limit])) + and_more(len(items) - limit)
 

@@ -14,10 +14,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from queue import Empty, SimpleQueue
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 _INTERRUPT_POLL_SECONDS = 0.2
 _CALLS_AHEAD_PER_THREAD = 2
@@ -30,7 +26,7 @@ def usable_cores() -> int:
     return os.cpu_count() or 1
 
 
-def parallel_map(
+def parallel_map[T, R](
     work: Callable[[T], R],
     items: Iterable[T],
     at_once: int,
@@ -97,9 +93,9 @@ def parallel_map(
     return [results[index] for index in range(len(results))]
 
 
-def results_in_order(
+def results_in_order[R](
     calls: Iterable[Callable[[], R]], threads: int, *, name: str
-) -> Generator[R, None, None]:
+) -> Generator[R]:
     """Yield the result of each call, while a few later calls run in other threads.
 
     Results and errors appear as in a sequential loop. The threads have ended once the generator is
@@ -154,7 +150,7 @@ def results_in_order(
             helper.wait()
 
 
-def _with_error_as_last_call(calls: Iterable[Callable[[], R]]) -> Iterator[Callable[[], R]]:
+def _with_error_as_last_call[R](calls: Iterable[Callable[[], R]]) -> Iterator[Callable[[], R]]:
     """Delay the iterator's own error, so that it does not overtake that of an earlier call."""
     try:
         yield from calls
@@ -166,7 +162,7 @@ def _with_error_as_last_call(calls: Iterable[Callable[[], R]]) -> Iterator[Calla
         yield fail
 
 
-class _Call(Generic[R]):
+class _Call[R]:
     """A call that one thread runs, and whose result another may wait for."""
 
     _result: R

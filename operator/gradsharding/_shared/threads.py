@@ -6,12 +6,9 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def in_thread(call: Callable[[], T], name: str = "pass") -> asyncio.Future[T]:
+def in_thread[T](call: Callable[[], T], name: str = "pass") -> asyncio.Future[T]:
     """Run ``call`` in a new thread. Cancelling the future leaves the thread to finish on its own.
 
     Unlike ``asyncio.to_thread`` it uses no pool, which a slow store or function could fill and

@@ -117,7 +117,7 @@ class FileSecrets:
     def __len__(self) -> int:
         return len(self._secrets)
 
-    def matches(self, other: "FileSecrets") -> bool:
+    def matches(self, other: FileSecrets) -> bool:
         """Return whether both hold the same Secrets with the same values."""
         return self._secrets == other._secrets
 

@@ -55,7 +55,7 @@ def validated_settings(settings: object, path: str) -> dict[str, Any] | None:
     _check_structure(settings, path)
     try:
         text = json.dumps(settings, separators=(",", ":"), allow_nan=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ResourceError(
             f"{path} must hold only JSON values: strings, finite numbers, true, false, null, lists "
             "and mappings. Put any other value in quotes"

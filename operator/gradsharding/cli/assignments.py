@@ -31,7 +31,7 @@ def parse_assignments(option: str, arguments: Iterable[str] | None) -> dict[str,
             raise typer.BadParameter(f"{option} must be NAME=VALUE, not {argument!r}.")
         try:
             values[name] = parse_value(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise typer.BadParameter(
                 f"{option} {name}: {text!r:.80} starts like JSON, but is not valid. Put text in "
                 "double quotes, and the whole argument in single quotes."

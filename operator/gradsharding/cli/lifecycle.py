@@ -8,12 +8,10 @@ import signal
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from gradsharding.cli.exits import INTERRUPTED, Interrupted
 from gradsharding.cli.ui.terminal import print_message
-
-T = TypeVar("T")
 
 SIGNALS = tuple(
     getattr(signal, name)
@@ -47,7 +45,7 @@ class Interrupts:
         self._is_stopping = True
         self._act()
 
-    def run(self, work: Coroutine[Any, Any, T], advice: str) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], advice: str) -> T:
         """Run ``work`` in a new event loop.
 
         A signal cancels ``work``, waits for it to finish and raises ``Interrupted(advice)``.

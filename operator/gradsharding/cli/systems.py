@@ -9,14 +9,10 @@ import shlex
 import shutil
 import sys
 from collections.abc import Callable, Iterable
-from typing import ParamSpec, TypeVar
 
 from gradsharding.cli.exits import CommandError
 from gradsharding.cli.ui.terminal import print_error
 from gradsharding.errors import UNCAPPED_WARNING
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _NAMES = {"win32": "Windows", "darwin": "macOS"}
 
@@ -33,7 +29,7 @@ _QUOTATION_OR_APOSTROPHE = re.compile(
 _SPECIAL_IN_DOUBLE_QUOTES = frozenset('"$`\\!')
 
 
-def unavailable_on(*platforms: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def unavailable_on[**P, T](*platforms: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Make a command fail with a usage error on these values of ``sys.platform``.
 
     The command's ``--help`` keeps working.

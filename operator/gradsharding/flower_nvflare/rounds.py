@@ -190,7 +190,7 @@ class Rounds:
                 return result
             reason = read_reason(str(result["reason"]))
             message = str(result["message"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             reason = Reason.INTERNAL_ERROR
             message = f"{' '.join(command[:2])} exited with {done.returncode} and gave no reason"
         raise RoundFailed(reason, message)

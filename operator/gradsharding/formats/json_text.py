@@ -76,6 +76,6 @@ def json_fields(text: str | bytes) -> dict[str, Any]:
     """Parse another library's JSON object. Anything else has no fields."""
     try:
         document = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return document if isinstance(document, dict) else {}

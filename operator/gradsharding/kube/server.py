@@ -95,5 +95,5 @@ def _listen(port: int) -> socket.socket:
     """Listen on all interfaces for the kubelet and Prometheus: dual-stack, or else IPv4 only."""
     try:
         return socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return socket.create_server(("", port))

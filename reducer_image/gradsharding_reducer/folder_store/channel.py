@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from gradsharding_reducer.folder_store.replies import Replaced, Reply
 from gradsharding_reducer.folder_store.s3 import respond
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from gradsharding_reducer.network.allowed_origins import Address
     from gradsharding_reducer.task import UrlKind
 
-T = TypeVar("T")
-
 
 class FolderChannel(Channel):
     """A channel with the same retries and errors, but without connections."""
@@ -28,7 +26,7 @@ class FolderChannel(Channel):
     _reply = Reply(204)
     """The last response, of which ``read_more`` reads the rest."""
 
-    def _once(
+    def _once[T](
         self,
         address: Address,
         request: Request,

@@ -89,7 +89,7 @@ def load(path: Path, sources: Path = SOURCES) -> ctypes.CDLL | None:
         if not loaded.gs_cpu_supported():
             return None
         loaded.gs_fill_tables()
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         return None
     return loaded
 

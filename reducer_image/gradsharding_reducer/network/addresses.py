@@ -20,7 +20,7 @@ def resolve_host(host: str) -> list[str]:
     """Resolve a host, keeping the system's order. An unknown or invalid name has no addresses."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # UnicodeError: a label is longer than 63 characters
+    except OSError, UnicodeError:  # UnicodeError: a label is longer than 63 characters
         return []
     return list(dict.fromkeys(str(info[4][0]) for info in found))
 

@@ -273,7 +273,7 @@ def _bytes_moved(sock: socket.socket) -> int:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _COUNTERS.size)
         return int(sum(_COUNTERS.unpack(info)))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0
 
 
@@ -282,7 +282,7 @@ def _is_unacknowledged(sock: socket.socket) -> bool:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _UNACKNOWLEDGED.size)
         retransmits, window_probes = _UNACKNOWLEDGED.unpack(info)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return False
     # The acknowledgment of one window probe may be on its way.
     return bool(retransmits or window_probes > 1)

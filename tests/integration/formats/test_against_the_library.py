@@ -241,7 +241,7 @@ def library_reads(file):
             name: (tensor["dtype"], tuple(tensor["shape"]), bytes(tensor["data"]))
             for name, tensor in safetensors.deserialize(file)
         }
-    except (safetensors.SafetensorError, OverflowError):
+    except safetensors.SafetensorError, OverflowError:
         return None
 
 

@@ -155,7 +155,7 @@ class Clients:
                     update = train(safetensors.numpy.load_file(path), pointer.round, client)
                     self._before_upload(pointer.round, client)
                     self._upload(series, update, client)
-                except (TimeoutError, TooLate):
+                except TimeoutError, TooLate:
                     continue
                 except StoreError as error:
                     self.store_errors.append(error)

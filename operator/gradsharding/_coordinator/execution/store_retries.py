@@ -5,12 +5,9 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import TypeVar
 
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import StoreError, StoreNotWritable, StoreUnreachable
-
-T = TypeVar("T")
 
 Sleep = Callable[[float], Awaitable[None]]
 """The signature of ``asyncio.sleep``."""
@@ -24,7 +21,7 @@ def longest_outage(spec: RoundSpec) -> float:
     return spec.active_deadline_seconds or math.inf
 
 
-async def retry_until_reachable(
+async def retry_until_reachable[T](
     operation: Callable[[], Awaitable[T]],
     tries: int = STORE_TRIES,
     sleep: Sleep = asyncio.sleep,

@@ -11,7 +11,6 @@ import re
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from gradsharding._coordinator.members.concurrency import Concurrency
@@ -24,9 +23,6 @@ from gradsharding._shared.documents.invitation import (
 from gradsharding._shared.parallel import parallel_map
 from gradsharding._shared.store import Bucket, ObjectInfo
 from gradsharding.errors import ResourceError, StoreRefused, StoreUnreachable
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 _CONCURRENCY = Concurrency()
 _MAX_OUTAGES = 16
@@ -151,7 +147,7 @@ class Documents:
             self._remember(info.key, info.etag, parse_access(body, "the object"))
         except StoreRefused as error:
             self._known[info.key] = ("", error)  # the next listing tries again
-        except (ResourceError, KeyError, TypeError):
+        except ResourceError, KeyError, TypeError:
             self._known[info.key] = (info.etag, _DAMAGED)  # it is not renewed, so its URLs expire
 
     def _remember(self, key: str, etag: str, document: AccessDocument | Revocation) -> None:
@@ -186,7 +182,7 @@ def _member_of(key: str) -> str:
     return key.split("/")[-2]
 
 
-def concurrently(
+def concurrently[T, R](
     work: Callable[[T], R], items: Iterable[T], bucket: Bucket | None = None
 ) -> list[R]:
     """Map in threads. One failure does not hold up the other members, but an outage ends the map.

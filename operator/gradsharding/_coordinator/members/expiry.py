@@ -66,7 +66,7 @@ def read_marks(home: Bucket, pointer_key: str) -> dict[str, Mark]:
     try:
         rows = json.loads(body)["members"]
         return {name: Mark(float(row["invited"]), int(row["since"])) for name, row in rows.items()}
-    except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError:
         _log.info("ignoring the damaged object %s/%s", home.name, marks_key(pointer_key))
         return {}
 

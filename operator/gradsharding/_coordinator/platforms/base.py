@@ -10,7 +10,7 @@ metric labels, so they must not change.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from gradsharding.api.platforms import Capabilities
 from gradsharding.errors.reason import Reason
@@ -101,9 +101,6 @@ def not_starting(message: str) -> Blocker | None:
     return Blocker(Reason.FUNCTIONS_NOT_STARTING, one_line(message)) if message else None
 
 
-T = TypeVar("T")
-
-
 class PlatformHost:
     """Resources and settings that the host process provides to platforms.
 
@@ -117,7 +114,7 @@ class PlatformHost:
     def __init__(self, *offers: object) -> None:
         self._offers = {type(offer): offer for offer in offers}
 
-    def offer(self, kind: type[T]) -> T | None:
+    def offer[T](self, kind: type[T]) -> T | None:
         """Look up an object by its exact type.
 
         Args:

@@ -10,7 +10,7 @@ def failure_type(document: str) -> type[FunctionFailed]:
     """Return the exception to raise. A crash names no cause."""
     try:
         cause = json.loads(document)["cause"]
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return FunctionFailed
     if cause == DISK_CAUSE:
         return DiskFailed
@@ -29,7 +29,7 @@ def _failed_input(document: str) -> FailedInput | None:
         fields = json.loads(document)["input"]
         source = fields["source"]
         may_be_damaged = fields["may_be_damaged"] is True
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return None
     is_index = type(source) is int and source >= 0
     return FailedInput(source, may_be_damaged) if is_index else None

@@ -104,7 +104,7 @@ class CollectionTimer:
         self._busy_since = self._clock()
         try:
             yield
-        except (StoreUnreachable, StoreRefused):
+        except StoreUnreachable, StoreRefused:
             self.note_outage(self._busy_since)
             raise
         self._measure()

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import PureWindowsPath
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from gradsharding._shared.documents.keys import MODELS
@@ -27,8 +27,6 @@ from gradsharding._shared.documents.urls import (
     syntax_problem,
 )
 from gradsharding.errors import ResourceError
-
-T = TypeVar("T")
 
 INVITATION_VERSION = 2
 """Follows the version of URL files, so that a release without invitations asks for an upgrade."""
@@ -61,7 +59,7 @@ class Invitation:
     series: str
     url: str = field(repr=False)
     expires: int
-    fallback: "Invitation | None" = field(default=None, repr=False)
+    fallback: Invitation | None = field(default=None, repr=False)
     origin: str | None = field(default=None, compare=False)
 
     @property
@@ -84,7 +82,7 @@ class Invitation:
         return document
 
     @staticmethod
-    def from_json(body: bytes, where: str) -> "Invitation":
+    def from_json(body: bytes, where: str) -> Invitation:
         """Parse the content of an invitation file.
 
         Args:
@@ -231,14 +229,14 @@ def _load(body: bytes) -> dict[str, Any]:
         document = json.loads(body)
     except json.JSONDecodeError as error:
         raise ValueError(syntax_problem(error)) from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     if not isinstance(document, dict):
         raise TypeError("expected a JSON object")
     return document
 
 
-def _parse(
+def _parse[T](
     body: bytes, where: str, kind: str, version: int, build: Callable[[dict[str, Any]], T]
 ) -> T:
     try:

@@ -39,7 +39,7 @@ def load(body: bytes, shape: Shape) -> dict[str, Any]:
     """Parse JSON that must have the shape of a ``record``. Raises DocumentError."""
     try:
         document: dict[str, Any] = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise DocumentError("is not valid JSON") from None
     shape(document)
     return document

@@ -99,5 +99,5 @@ def read_failure(path: Path) -> Failure | None:
     try:
         record = json.loads(path.read_bytes())
         return Failure(Cause(record["cause"]), str(record["message"]))
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None

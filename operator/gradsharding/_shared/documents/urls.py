@@ -170,7 +170,7 @@ class UrlSet:
                 f"{where} is not a URL file ({syntax_problem(error)}): "
                 "fix it, or create one with gradsharding upload-urls"
             ) from None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             document = None
         if not isinstance(document, dict) or "version" not in document:
             raise ResourceError(

@@ -35,7 +35,7 @@ class Identity:
         """Parse the result of ``to_pem``. Raises ResourceError, which never quotes the input."""
         try:
             key = serialization.load_pem_private_key(_as_written(pem), password=None)
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             key = None
         if not isinstance(key, Ed25519PrivateKey):
             raise ResourceError(

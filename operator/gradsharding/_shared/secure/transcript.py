@@ -303,7 +303,7 @@ def _parse(raw: bytes, limit: int, what: str) -> dict[str, object]:
         raise ProtocolError(f"{what} is too large")
     try:
         document = json.loads(raw.decode())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     if not isinstance(document, dict):
         raise ProtocolError(f"{what} is not a JSON object")

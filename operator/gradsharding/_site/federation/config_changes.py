@@ -67,7 +67,7 @@ class ConfigChanges:
     def _read(self) -> dict[str, str] | None:
         try:
             record = json.loads(self._path().read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return record if isinstance(record, dict) else None
 

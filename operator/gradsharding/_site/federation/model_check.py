@@ -48,7 +48,7 @@ def read_model_header(store: Access, model: Model) -> UpdateHeader | None:
         length = safetensors.header_length(first, model.bytes, MODEL_HEADER_LIMIT)
         header = first[:length] if length <= len(first) else read(length)
         return safetensors.parse(header, model.bytes)
-    except (StoreError, UpdateError):
+    except StoreError, UpdateError:
         return None
 
 

@@ -17,6 +17,6 @@ def has_no_examples(update: object, num_examples: float | None) -> bool:
         return False
     try:
         header = read_header(Path(update), safetensors)
-    except (UpdateError, OSError):
+    except UpdateError, OSError:
         return False  # the upload converts the file, or explains what is wrong with it
     return header.metadata.get(NUM_EXAMPLES) in ("0", "0.0")

@@ -18,7 +18,7 @@ def check_for_series(urls: UrlSet, update: UpdateHeader) -> None:
     try:
         with Federation(urls=urls) as federation:
             pointer = federation.poll(until=time.monotonic())
-    except (StoreError, ResourceError):
+    except StoreError, ResourceError:
         return  # the round decides
     if pointer is not None:
         check_for_pointer(pointer, update)

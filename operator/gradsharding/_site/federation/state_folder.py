@@ -84,7 +84,7 @@ class StateFolder:
             is_interrupted = False
             try:
                 yield
-            except (StoreUnreachable, KeyboardInterrupt):
+            except StoreUnreachable, KeyboardInterrupt:
                 is_interrupted = True
                 raise
             finally:

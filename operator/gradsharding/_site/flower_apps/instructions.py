@@ -95,7 +95,7 @@ def read_instructions(folder: Path) -> Instructions:
         found = json.loads(file.read_bytes(), object_hook=_decode_bytes)["flower"]
         fields = {name: found[name] for name in _FIELDS}
         record(_FIELDS)(fields)
-    except (FileNotFoundError, DocumentError, ValueError, KeyError, TypeError, RecursionError):
+    except FileNotFoundError, DocumentError, ValueError, KeyError, TypeError, RecursionError:
         raise SetupError(
             f"the model's {file} is missing or does not describe a Flower app. The coordinator "
             "must create the series with gradsharding init --flower."

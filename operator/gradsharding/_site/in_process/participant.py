@@ -10,7 +10,7 @@ import time
 from contextlib import closing, suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from gradsharding._shared.documents.evaluation import evaluated_model
 from gradsharding._shared.secure.phases import ProtocolError
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from gradsharding._site.federation.federation import Federation
     from gradsharding.api.pointer import Pointer
 
-T = TypeVar("T")
 
 _TRANSFER_POLL_SECONDS = 15.0
 """How often a long transfer checks whether the series has failed, or the site was removed."""
@@ -203,7 +202,7 @@ class Participant:
         """Check whether an update for the round can still count, or the pointer is unreadable."""
         try:
             latest = self._poll(is_training=is_training)
-        except (StoreError, ResourceError):
+        except StoreError, ResourceError:
             return True
         return can_count(entered, latest)
 
@@ -289,7 +288,7 @@ class Participant:
         except (StoreError, UpdateError) as error:
             tell(f"no evaluation was sent: {error}")
 
-    def _transfer(self, request: Callable[..., T]) -> T:
+    def _transfer[T](self, request: Callable[..., T]) -> T:
         self._last_poll = time.monotonic()
         transfer = partial(request, progress=self._check_transfer)
         return self._retry(partial(retry_if_stale, transfer, self._federation.state_folder))
@@ -302,7 +301,7 @@ class Participant:
             if time.monotonic() - self._last_poll > _TRANSFER_POLL_SECONDS:
                 self._poll()
 
-    def _retry(
+    def _retry[T](
         self, request: Callable[[], T], *, retries_outages: bool = True, write_seconds: float = inf
     ) -> T:
         """Repeat a request through outages and expired URLs, so that the training is not lost.

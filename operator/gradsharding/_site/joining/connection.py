@@ -4,7 +4,6 @@ import time
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import TypeVar
 
 from gradsharding._site.federation.federation import Federation
 from gradsharding._site.federation.same_start import can_count
@@ -15,8 +14,6 @@ from gradsharding._site.transport.connection.url_access import URLS_EXPIRED
 from gradsharding._site.transport.connection.waiting import retry_until_reachable
 from gradsharding.api.pointer import Pointer
 from gradsharding.errors import ResourceError, StoreError, StoreRefused
-
-T = TypeVar("T")
 
 _WARNING_LABEL = "warning: "
 
@@ -36,7 +33,7 @@ class Connection:
         else:
             self._on_event(Notice(message))
 
-    def with_valid_urls(self, request: Callable[[], T]) -> T:
+    def with_valid_urls[T](self, request: Callable[[], T]) -> T:
         """Repeat a request while an invitation has expired, so that a trained update is kept."""
         is_reported = False
         while True:
@@ -50,14 +47,14 @@ class Connection:
                 is_reported = True
             time.sleep(self._options.poll_seconds)
 
-    def retry(self, request: Callable[[], T], write_seconds: float = inf) -> T:
+    def retry[T](self, request: Callable[[], T], write_seconds: float = inf) -> T:
         """Repeat a request through an outage, and for ``write_seconds`` while writes are rejected."""
         if not self._options.awaits_store:
             return request()
         retrying = partial(retry_until_reachable, request, self.tell, write_seconds=write_seconds)
         return self.with_valid_urls(retrying)
 
-    def transfer(self, request: Callable[..., T], step: str) -> T:
+    def transfer[T](self, request: Callable[..., T], step: str) -> T:
         """Run a download or an upload, and report its progress."""
 
         def progress(done: int, total: int) -> None:
@@ -79,6 +76,6 @@ class Connection:
                 latest = self._federation.poll_if_due(self._options.poll_seconds)
             else:
                 latest = self._federation.poll(until=time.monotonic())
-        except (StoreError, ResourceError):
+        except StoreError, ResourceError:
             return True
         return can_count(current, latest)

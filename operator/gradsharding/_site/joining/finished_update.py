@@ -126,7 +126,7 @@ class UpdateRecord:
         path = self._file.path
         try:
             return _Record(**json.loads(retry_if_stale(path.read_bytes, path)))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
 
     def _write(self, record: _Record) -> None:

@@ -6,7 +6,6 @@ from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
-from typing import TypeVar
 
 from gradsharding._shared.documents.site_failure import Cause, record_failure
 from gradsharding._shared.secure.phases import ProtocolError
@@ -32,8 +31,6 @@ from gradsharding._site.transport.sources.conversion import SEPARATOR
 from gradsharding.api.pointer import Pointer
 from gradsharding.errors import UpdateError
 from gradsharding.errors.reason import WarningCode
-
-T = TypeVar("T")
 
 
 class Outcome(Enum):
@@ -130,7 +127,7 @@ class SiteRound:
         """
         return self._retry_if_stale(partial(self._download, current))
 
-    def _retry_if_stale(self, step: Callable[[], T]) -> T:
+    def _retry_if_stale[T](self, step: Callable[[], T]) -> T:
         # Step by step, because repeating the whole round could run the trainer again.
         return retry_if_stale(step, self._workspace.folder)
 

@@ -56,7 +56,7 @@ class EncodedDelta(NamedTuple):
     """The size of a delta's file, and its bytes, which are computed as they are read."""
 
     size: int
-    chunks: Generator[bytes | memoryview, None, None]
+    chunks: Generator[bytes | memoryview]
 
 
 def encode_delta(
@@ -133,7 +133,7 @@ def encode_delta(
     header = update_header(stored, dict(sorted(marks.items())))
     size = len(header) + data_size(stored)
 
-    def chunks() -> Generator[bytes | memoryview, None, None]:
+    def chunks() -> Generator[bytes | memoryview]:
         with ExitStack() as stack:
             file = None
             if next_residual is not None:

@@ -6,9 +6,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _STALE_PAUSES = (0.05, 1.0, 4.0, 10.0)
 """Seconds between attempts. They are few, because an attempt may be a whole transfer."""
@@ -30,7 +27,7 @@ def naming(path: Path) -> Iterator[None]:
         raise
 
 
-def retry_if_stale(step: Callable[[], T], path: Path) -> T:
+def retry_if_stale[T](step: Callable[[], T], path: Path) -> T:
     """Repeat a step that meets a stale file handle. It must reopen its files in each attempt.
 
     NFS reports one when another machine has replaced a file, or its server has failed over.
@@ -47,7 +44,7 @@ def retry_if_stale(step: Callable[[], T], path: Path) -> T:
         return step()
 
 
-def retry_if_in_use(change: Callable[[], T], verb: str, path: Path) -> T:
+def retry_if_in_use[T](change: Callable[[], T], verb: str, path: Path) -> T:
     """Repeat a deletion or a rename while Windows finds the file open, or its handle is stale.
 
     Raises:

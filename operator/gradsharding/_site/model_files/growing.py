@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from gradsharding._site.model_files.filesystem import explain_full_disk
 
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
     from pathlib import Path
 
-T = TypeVar("T")
 
 _STEP_BYTES = 1 << 20
 """Readers are woken at most once per this many bytes, because each time costs a thread switch."""
@@ -68,7 +67,7 @@ class GrowingFile(os.PathLike[str]):
         self.extend_to(self.size)
 
     @contextmanager
-    def alongside(self, work: Callable[[], T]) -> Iterator[Future[T]]:
+    def alongside[T](self, work: Callable[[], T]) -> Iterator[Future[T]]:
         """Run the writer or the reader in a thread, while the block does the other's work.
 
         An error in either ends ``wait`` and ``write``. The thread has ended when the block is left.

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from gradsharding._site.model_files.left_out import warn
 from gradsharding.errors import UpdateError
@@ -21,17 +21,14 @@ class _Shaped(Protocol):
     def dtype(self) -> Any: ...
 
 
-_Fitting = TypeVar("_Fitting", bound=_Shaped)
-
-
-def matching_tensors(
+def matching_tensors[Fitting: _Shaped](
     path: str | os.PathLike[str],
-    found: Mapping[str, _Fitting],
+    found: Mapping[str, Fitting],
     model: Mapping[str, _Shaped],
     lacking: Sequence[str],
     *,
     strict: bool,
-) -> dict[str, _Fitting]:
+) -> dict[str, Fitting]:
     """Return the file's tensors that the model has. ``lacking`` names those the file is missing.
 
     Raises:

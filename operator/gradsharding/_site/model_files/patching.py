@@ -21,7 +21,7 @@ from gradsharding_reducer.task import QUANTIZATIONS, stored_bytes
 
 def apply_patch(
     base: Path, patch: GrowingFile, *, threads: int | None = None
-) -> Generator[bytes | memoryview, None, None]:
+) -> Generator[bytes | memoryview]:
     """Yield the file of the model that a patch describes, bit for bit, in bounded memory.
 
     Another model with the same tensors cannot be told from the patch's base, so the caller must

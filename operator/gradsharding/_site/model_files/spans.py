@@ -7,7 +7,7 @@ of threads.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, TypeVar, overload
+from typing import TYPE_CHECKING, overload
 
 import numpy as np
 
@@ -20,7 +20,6 @@ from gradsharding_reducer.task import DTYPES, stored_bytes
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 
-R = TypeVar("R")
 
 Tensor = StoredTensor | TensorToWrite
 
@@ -41,9 +40,9 @@ def threads_for(elements: int) -> int:
     return max(1, min(usable_cores(), MAX_THREADS, elements // _ELEMENTS_PER_THREAD))
 
 
-def computed(
+def computed[R](
     calls: Iterable[Callable[[], R]], shapes: Iterable[Sequence[int]], threads: int | None
-) -> Generator[R, None, None]:
+) -> Generator[R]:
     """Yield the results of the calls for the spans of tensors with these shapes, in order.
 
     Close the generator to end its threads. By default, ``threads_for`` chooses their number.

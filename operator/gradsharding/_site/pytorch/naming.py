@@ -9,7 +9,7 @@ import copy
 import re
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from gradsharding._site.model_files.writing import dtype_in_files
 from gradsharding._site.pytorch.libraries import adapter_names, library_model
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     Shapes = Mapping[str, tuple[int, ...]]
     Layout = Mapping[str, tuple[str, tuple[int, ...]]]
 
-_Tensor = TypeVar("_Tensor")
 
 _REMEMBERED = "_gradsharding_file_shapes"
 """The module attribute with the shapes in the loaded file. It holds only built-in types, so it
@@ -111,7 +110,7 @@ class Naming:
         return _unique([*renamed, *results])
 
 
-def unwrapped(file: Mapping[str, _Tensor], state: State) -> dict[str, _Tensor]:
+def unwrapped[T](file: Mapping[str, T], state: State) -> dict[str, T]:
     """Strip the wrappers that updates never have from a file's names.
 
     A name that the model has is kept, because it may have a real submodule called ``module``.
@@ -197,8 +196,8 @@ def _fitting(naming: Naming, state: State, file: Shapes) -> int:
     return equal + sum(len(conversion.sources) for conversion in naming.conversions)
 
 
-def _unique(pairs: Sequence[tuple[str, _Tensor]]) -> dict[str, _Tensor]:
-    tensors: dict[str, _Tensor] = {}
+def _unique[T](pairs: Sequence[tuple[str, T]]) -> dict[str, T]:
+    tensors: dict[str, T] = {}
     for name, tensor in pairs:
         if name in tensors:
             raise UpdateError(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding._site.model_files.reading import shape_of, whole
 from gradsharding._site.model_files.writing import PIECE_BYTES, dtype_in_files, pieces
@@ -34,8 +34,6 @@ class Converted(NamedTuple):
     shape: tuple[int, ...]
     compute: Callable[[], torch.Tensor]
 
-
-_Tensor = TypeVar("_Tensor", bound="torch.Tensor | Converted")
 
 if TYPE_CHECKING:
     Source = StoredTensor | Converted
@@ -103,9 +101,9 @@ def _quantized_error(tensor: torch.Tensor, name: str) -> UpdateError:
     )
 
 
-def without_ties(
-    tensors: Mapping[str, _Tensor], order: Iterable[str], base: Container[str]
-) -> dict[str, _Tensor]:
+def without_ties[T: "torch.Tensor | Converted"](
+    tensors: Mapping[str, T], order: Iterable[str], base: Container[str]
+) -> dict[str, T]:
     """Keep tied tensors under the names that the base has, or else under the first in ``order``."""
     kept = {name for name in tensors if name in base}
     written = {identity(tensors[name]) for name in kept}

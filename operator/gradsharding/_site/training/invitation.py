@@ -39,5 +39,5 @@ def _holds(file: Path, urls: Urls | None) -> bool:
         if isinstance(urls, str | os.PathLike):
             return file.samefile(urls) or filecmp.cmp(file, urls, shallow=False)
         return file.is_file() and read_urls(file) == urls
-    except (OSError, ResourceError):
+    except OSError, ResourceError:
         return False

@@ -503,7 +503,7 @@ def _create_parents(folder: Path, name: str) -> None:
     """Create the subfolders of a file. Raises StoreRefused if a file is in the way."""
     try:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
-    except (FileExistsError, NotADirectoryError):
+    except FileExistsError, NotADirectoryError:
         raise StoreRefused(
             f"Cannot create the subfolder of {name!r} in {folder}, because a file has its name: "
             "choose another folder, or remove that file.",
@@ -533,7 +533,7 @@ def _files_in_index(store: Access, key: str) -> list[str]:
     body = operations.read(store, key, _INDEX_BYTES)
     try:
         names = sorted(set(json.loads(body)["weight_map"].values()))
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         names = []
     if not names or not all(
         isinstance(name, str) and _NAME.fullmatch(name) and name.endswith(".safetensors")

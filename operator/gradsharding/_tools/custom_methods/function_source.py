@@ -119,5 +119,5 @@ def _value_of(name: str, function: FunctionType) -> object:
         if name in function.__globals__:
             return function.__globals__[name]
         return vars(builtins)[name]
-    except (KeyError, ValueError):  # An empty cell raises ValueError.
+    except KeyError, ValueError:  # An empty cell raises ValueError.
         raise NotWritable("is not defined") from None

@@ -99,5 +99,5 @@ def read_model(spec: RoundSpec, output: Bucket) -> tuple[int, UpdateHeader] | No
     reader = UpdateReader(output, [UpdateObject(info.key, info.etag, info.version_id)])
     try:
         return info.size, reader.header(0, info.size, MODEL_HEADER_LIMIT)
-    except (ObjectGone, UpdateError):  # the plan itself reports what is wrong with the model
+    except ObjectGone, UpdateError:  # the plan itself reports what is wrong with the model
         return None

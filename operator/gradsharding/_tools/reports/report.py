@@ -423,7 +423,7 @@ class SeriesReader:
             return None
         try:
             return Pointer.from_json(bucket.get(at.key) or b"", at.key)
-        except (ResourceError, StoreRefused):
+        except ResourceError, StoreRefused:
             return None
 
     @property
@@ -752,7 +752,7 @@ class SeriesReader:
             roster = pointer.roster or roster
         try:
             phase, names = progress(self._updates, self._series.updates_location(number)[1], roster)
-        except (StoreRefused, TooManyObjects):
+        except StoreRefused, TooManyObjects:
             # The listing of its updates adds the warning.
             phase = None
             names = ()

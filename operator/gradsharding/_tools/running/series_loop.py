@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
 
 from gradsharding._coordinator.execution.store_retries import (
     Sleep,
@@ -45,8 +44,6 @@ from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError, RoundFailed, StoreError, StoreNotWritable
 from gradsharding.errors.reason import Reason
 from gradsharding.errors.reason.rejection_code import RejectionCode, rejection_code
-
-T = TypeVar("T")
 
 RunRound = Callable[[RoundSpec, Collection[str], Callable[[Step], None]], Awaitable[Finished]]
 """Runs one round, given the ETags of unusable updates and a callback for each reconciliation."""
@@ -177,7 +174,7 @@ class SeriesRun:
         """Raise the error of an unusable platform before sites train, unless no round is left."""
         try:
             await check()
-        except (RoundFailed, ResourceError):
+        except RoundFailed, ResourceError:
             progress = await asyncio.to_thread(self._session.observe, [])
             if progress.current is not None:
                 raise
@@ -373,7 +370,7 @@ class SeriesRun:
             await self._sleep(POLL_SECONDS)
         return False
 
-    async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, operation: Callable[[], Awaitable[T]]) -> T:
         """Retry an operation with backoff while the store is unreachable, full or read-only."""
 
         def report(error: StoreError) -> None:

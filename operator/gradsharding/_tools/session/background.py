@@ -8,9 +8,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _POLL_SECONDS = 0.1
 """A signal that another thread receives does not wake the caller, so its wait has a timeout."""
@@ -26,13 +24,13 @@ class BackgroundLoop:
     def __init__(self) -> None:
         self._callbacks: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
 
-    def relay(self, callback: Callable[[T], object] | None) -> Callable[[T], None]:
+    def relay[T](self, callback: Callable[[T], object] | None) -> Callable[[T], None]:
         """Wrap a callback so that calls from the coroutine are executed on the calling thread."""
         if callback is None:
             return lambda _value: None
         return lambda value: self._callbacks.put(partial(callback, value))
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Return the coroutine's result.
 
         If the caller is interrupted or a callback raises, cancel the coroutine, wait for its

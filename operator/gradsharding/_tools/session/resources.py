@@ -5,7 +5,7 @@ import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from gradsharding._shared.store.endpoint import region_warnings
 from gradsharding._tools.session.arguments import UsageError
@@ -16,8 +16,6 @@ from gradsharding.api.series import KIND as SERIES_KIND
 from gradsharding.api.series import SeriesSpec, parse_series
 from gradsharding.api.spec import RoundSpec, parse_round
 from gradsharding.errors import ResourceError
-
-T = TypeVar("T", bound=RoundSpec | SeriesSpec)
 
 Resource = str | os.PathLike[str] | Mapping[str, Any]
 """The path of a YAML or JSON file, or the same document as a mapping."""
@@ -43,7 +41,7 @@ def _parse_by_kind(document: object) -> RoundSpec | SeriesSpec:
     return parse_series(document) if is_series else parse_round(document)
 
 
-def _load(resource: object, parse: Callable[[object], T]) -> T:
+def _load[T: RoundSpec | SeriesSpec](resource: object, parse: Callable[[object], T]) -> T:
     loaded = _read_and_parse(resource, parse)
     _warn_about_region(loaded)
     return loaded
@@ -58,7 +56,7 @@ def _warn_about_region(resource: RoundSpec | SeriesSpec) -> None:
         warnings.warn(warning, stacklevel=2)
 
 
-def _read_and_parse(resource: object, parse: Callable[[object], T]) -> T:
+def _read_and_parse[T: RoundSpec | SeriesSpec](resource: object, parse: Callable[[object], T]) -> T:
     if isinstance(resource, Mapping):
         found = resource_in_mapping(_plain_copy(resource))
         return replace(parse(found.document), secrets=found.secrets)

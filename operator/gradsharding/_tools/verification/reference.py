@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import math
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    Reference: TypeAlias = Callable[..., bytes]
-    Optimizer: TypeAlias = Callable[..., Any]
+    type Reference = Callable[..., bytes]
+    type Optimizer = Callable[..., Any]
 
 _NUMPY = {
     "F64": "<f8", "F32": "<f4", "F16": "<f2",
@@ -113,7 +113,7 @@ def rest_of_base(weights: Sequence[int], factors: Sequence[float] | None) -> flo
     return math.fsum(terms) / float(sum(weights))
 
 
-Noise: TypeAlias = "Callable[[int, str, int], NDArray[np.float64]]"
+type Noise = Callable[[int, str, int], NDArray[np.float64]]
 """Maps a block's offset, dtype and element count to the noise that is added to its mean."""
 
 

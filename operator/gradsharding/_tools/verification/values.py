@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     import numpy as np
@@ -16,7 +16,7 @@ class Decoded(NamedTuple):
     stored: int = 0
 
 
-Values: TypeAlias = bytes | Decoded
+type Values = bytes | Decoded
 """A client's elements: little-endian bytes in the output's dtype, or already decoded."""
 
 

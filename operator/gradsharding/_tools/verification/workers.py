@@ -12,7 +12,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
-from typing import TypeVar
 
 import numpy as np
 
@@ -37,8 +36,6 @@ READS_AHEAD = 4
 _REUSED_BYTES = 30 << 20
 """Just below 32 MiB, above which a freed block no longer raises glibc's thresholds."""
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 Watch = Callable[[int, int], None]
 """Callback receiving (bytes_read, total_bytes)."""
@@ -80,7 +77,7 @@ class Workers:
             _keep_freed_memory()
 
     @contextmanager
-    def map(
+    def map[Item, Result](
         self,
         work: Callable[[Item, Fetch], Result],
         items: Iterable[Item],
@@ -107,14 +104,14 @@ class Workers:
             reading.shutdown(cancel_futures=True)
             working.shutdown()
 
-    def _result(self, future: Future[Result]) -> Result:
+    def _result[Result](self, future: Future[Result]) -> Result:
         """Wait, and report the progress from here: the user's callback need not be thread-safe."""
         future.add_done_callback(lambda _: self._unreported.put(0))  # ends the wait below
         while not future.done():
             self._report(self._unreported.get())
         return future.result()
 
-    def _counted(self, results: Iterable[tuple[Result, int]]) -> Iterator[Result]:
+    def _counted[Result](self, results: Iterable[tuple[Result, int]]) -> Iterator[Result]:
         for result, size in results:
             self.bytes_read += size
             for _ in range(self._unreported.qsize()):
@@ -126,7 +123,7 @@ class Workers:
             self._progress += size
             self._watch(self._progress, self._total_bytes)
 
-    def _run(
+    def _run[Item, Result](
         self, pool: ThreadPoolExecutor, work: Callable[[Item, Fetch], Result], item: Item
     ) -> tuple[Result, int]:
         """Return an item's result, and the number of bytes that it read."""
@@ -145,7 +142,7 @@ class Workers:
         return result, sum(sizes)
 
 
-def _ahead(items: Iterable[Item], count: int) -> Iterator[Item]:
+def _ahead[Item](items: Iterable[Item], count: int) -> Iterator[Item]:
     """Yield each item only after ``count`` later ones have been created, or all of them."""
     waiting: deque[Item] = deque()
     for item in items:

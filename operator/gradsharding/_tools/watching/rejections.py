@@ -41,7 +41,7 @@ class RejectionReader:
         members = tuple(map(Member, current.members))  # its sample may differ from a new draw
         try:
             causes = self._collect(replace(series.round(current.round, before), members=members))
-        except (RoundFailed, StoreRefused, TooManyObjects):
+        except RoundFailed, StoreRefused, TooManyObjects:
             return {}  # a watcher may not be allowed to read updates, and the runner reports the rest
         return {name: causes[name] for name in delivered if name in causes}
 

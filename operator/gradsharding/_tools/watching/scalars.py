@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 from sys import intern
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from gradsharding._shared.documents.site_values import NORM, SECONDS
 from gradsharding._tools.reports.evaluations import EvaluationSummary
@@ -21,8 +21,6 @@ _MAX_SITES = 100
 """A larger round exports only its means, because a tracker draws a chart for each tag."""
 
 
-Run = TypeVar("Run")
-Summary = TypeVar("Summary", RoundSummary, EvaluationSummary)
 ScalarId = tuple[str, int, int]
 
 
@@ -56,7 +54,7 @@ class Export(Protocol):
         ...
 
 
-def choose_run(runs: Mapping[Run, Set[ScalarId]], scalars: Sequence[Scalar]) -> Run | None:
+def choose_run[Run](runs: Mapping[Run, Set[ScalarId]], scalars: Sequence[Scalar]) -> Run | None:
     """Return the run that a series continues, given what each holds, or None if it needs a new one.
 
     Names and keys do not identify a series: two stores can have the same ones, and a series can be
@@ -83,7 +81,9 @@ def _changed(report: SeriesReport, other: SeriesReport) -> SeriesReport:
     )
 
 
-def _differing(own: Sequence[Summary], others: Sequence[Summary]) -> tuple[Summary, ...]:
+def _differing[Summary: (RoundSummary, EvaluationSummary)](
+    own: Sequence[Summary], others: Sequence[Summary]
+) -> tuple[Summary, ...]:
     by_round = {other.round: other for other in others}
     pairs = ((summary, by_round.get(summary.round)) for summary in own)
     return tuple(summary for summary, other in pairs if summary is not other and summary != other)

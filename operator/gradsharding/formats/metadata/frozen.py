@@ -64,7 +64,7 @@ def sketches_in(mark: str) -> dict[str, Sketch]:
             name: Sketch(_PACKED.unpack(base64.b64decode(packed)), bool(is_quantized))
             for name, (packed, is_quantized) in json.loads(mark).items()
         }
-    except (ValueError, TypeError, AttributeError, RecursionError, struct.error):
+    except ValueError, TypeError, AttributeError, RecursionError, struct.error:
         return {}
 
 

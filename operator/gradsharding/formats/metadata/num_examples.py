@@ -41,7 +41,7 @@ def is_zero(num_examples: SupportsFloat | None) -> bool:
     """Check whether a count of any numeric type is 0, with which a site sits a round out."""
     try:
         return isinstance(num_examples, SupportsFloat) and float(num_examples) == 0
-    except (TypeError, ValueError, OverflowError, RuntimeError):  # such as a tensor of two values
+    except TypeError, ValueError, OverflowError, RuntimeError:  # such as a tensor of two values
         return False
 
 
@@ -49,7 +49,7 @@ def _whole(number: SupportsIndex | SupportsFloat) -> int:
     """Return a float's value if it is whole, otherwise 0."""
     try:
         value = float(number) if hasattr(number, "__float__") else 0.0
-    except (TypeError, ValueError, OverflowError, RuntimeError):  # such as a tensor of two values
+    except TypeError, ValueError, OverflowError, RuntimeError:  # such as a tensor of two values
         return 0
     return int(value) if value.is_integer() else 0
 

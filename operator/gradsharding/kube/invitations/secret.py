@@ -67,7 +67,7 @@ def copy_in(secret: Mapping[str, Any]) -> Copy | None:
     annotations = _annotations(secret)
     try:
         return Copy(invitation, float(annotations[_LISTED]), annotations[_VERSION])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 

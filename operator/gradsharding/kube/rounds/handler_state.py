@@ -42,7 +42,7 @@ class HandlerState:
     is_gone: bool = False
 
     @staticmethod
-    def of(memo: kopf.Memo) -> "HandlerState":
+    def of(memo: kopf.Memo) -> HandlerState:
         """Return the state in a round's memo, which Kopf keeps while the object exists."""
         state: HandlerState = memo.setdefault("state", HandlerState())
         return state

@@ -63,7 +63,7 @@ def _decode(name: str, data: Mapping[str, str], key: str) -> str:
     """Decode a value and strip whitespace, such as the newline that ``echo`` appends."""
     try:
         return base64.b64decode(data[key], validate=True).decode().strip()
-    except (binascii.Error, UnicodeDecodeError, TypeError):
+    except binascii.Error, UnicodeDecodeError, TypeError:
         raise SecretUnusable(
             f"key {key} of Secret {name} is not text: "
             "recreate it with `kubectl create secret generic`"

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from gradsharding._coordinator.platforms.aws_lambda.build import ALLOWED
 from gradsharding._coordinator.platforms.knative.service import PodSettings
@@ -15,7 +15,6 @@ from gradsharding.errors import SettingsError
 
 PREFIX = "GRADSHARDING_"
 DEFAULT_ENDPOINTS = ("*.svc", "*.svc.cluster.local", "s3.*.amazonaws.com", "s3.*.amazonaws.com.cn")
-T = TypeVar("T")
 
 _RESERVED_LABEL = re.compile(
     r"app\.kubernetes\.io/(name|instance|component|version|managed-by)"
@@ -63,7 +62,7 @@ class Settings:
 def read_settings(environment: Mapping[str, str]) -> Settings:
     """Read the settings from the environment. Raises SettingsError."""
 
-    def get(name: str, default: T, read: Callable[[str], T]) -> T:
+    def get[T](name: str, default: T, read: Callable[[str], T]) -> T:
         text = environment.get(PREFIX + name, "")
         if not text:
             return default

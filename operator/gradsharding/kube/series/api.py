@@ -221,5 +221,5 @@ def _message(error: Any) -> str:
     """Extract the message from an API error response."""
     try:
         return str(json.loads(error.body)["message"])[:1000]
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return f"the Kubernetes API returned HTTP {error.status}"

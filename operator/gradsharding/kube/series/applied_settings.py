@@ -20,7 +20,7 @@ def applied_settings_warnings(body: Mapping[str, Any]) -> tuple[ModelWarning, ..
         resource = json.loads(body["metadata"]["annotations"][LAST_APPLIED])
         applied = validated_settings(resource["spec"][FIELD], FIELD)
         current = validated_settings(body["spec"][FIELD], FIELD)
-    except (KeyError, TypeError, ValueError, RecursionError, ResourceError):
+    except KeyError, TypeError, ValueError, RecursionError, ResourceError:
         return ()  # the annotation is optional, and nothing validates it
     if _without_nulls(applied or {}) != _without_nulls(current or {}):
         return ()  # kubectl patch leaves the annotation as it was

@@ -2,13 +2,11 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from gradsharding._shared.store.wire.outages import current_outage
 from gradsharding._shared.threads import in_thread
 from gradsharding.errors import StoreUnreachable
-
-T = TypeVar("T")
 
 
 class StoreCalls:
@@ -19,7 +17,7 @@ class StoreCalls:
         self._interval = interval
         self._last: asyncio.Future[Any] | None = None
 
-    async def run(self, call: Callable[[], T]) -> T:
+    async def run[T](self, call: Callable[[], T]) -> T:
         """Run ``call`` in a thread. Raises StoreUnreachable once the store is known to be down.
 
         The thread then continues. The next call waits for it, so that threads do not pile up.

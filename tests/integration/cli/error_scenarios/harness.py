@@ -37,7 +37,7 @@ class Scenario:
     """
 
     name: str
-    run: Callable[["Harness"], int]
+    run: Callable[[Harness], int]
     status: int
     reason: str | None
     value: str

@@ -66,8 +66,8 @@ def test_split_is_uneven_where_alpha_is_small(digits):
 
 def test_split_is_deterministic(digits):
     one, same, other = (training.dirichlet_split(digits[0].y, 10, 0.2, seed) for seed in (5, 5, 6))
-    assert all(map(np.array_equal, one, same))
-    assert not all(map(np.array_equal, one, other))
+    assert all(map(np.array_equal, one, same, strict=True))
+    assert not all(map(np.array_equal, one, other, strict=True))
 
 
 def test_split_rejects_unreachable_minimum(digits):

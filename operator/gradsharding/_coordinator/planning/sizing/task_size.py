@@ -219,7 +219,7 @@ class Tasks:
         return self._less_cautious.sizing(*limits)
 
     @cached_property
-    def _less_cautious(self) -> "Tasks | None":
+    def _less_cautious(self) -> Tasks | None:
         """These tasks without the next cautious assumption. Kernels come last: some lack them."""
         has_folders = len(self.keys) > len(self.extents)
         if has_folders and not self.omits_unread_files:

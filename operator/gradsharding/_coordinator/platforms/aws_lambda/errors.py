@@ -254,7 +254,7 @@ def retry_after(headers: object) -> float:
     """Return Retry-After in seconds, capped at 10 minutes, or 0 if it is not a number."""
     try:
         seconds = float(headers.get("retry-after", 0))  # type: ignore[attr-defined]
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         return 0.0
     return min(seconds, 600.0) if math.isfinite(seconds) and seconds > 0 else 0.0
 

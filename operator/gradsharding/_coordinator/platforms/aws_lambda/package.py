@@ -337,6 +337,6 @@ def _output(interpreter: str, *arguments: str) -> str | None:
         done = subprocess.run(  # noqa: S603
             command, stdin=subprocess.DEVNULL, capture_output=True, check=True
         )
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
     return done.stdout.decode(errors="replace").strip()

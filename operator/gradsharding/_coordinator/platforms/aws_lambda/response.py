@@ -60,7 +60,7 @@ def read_tail(encoded: object) -> str:
     """Decode the base64 log header. A truncated log loses its first line, maybe half a URL."""
     try:
         raw = base64.b64decode(str(encoded or ""))
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return ""
     text = raw.decode(errors="replace")
     return text.partition("\n")[2] if len(raw) >= TAIL_BYTES else text
@@ -146,7 +146,7 @@ def _error(payload: bytes) -> tuple[str, str]:
     """Extract the type and message of an error payload, tolerating any content."""
     try:
         document = json.loads(payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "", payload[:_DETAIL].decode(errors="replace")
     if not isinstance(document, dict):
         return "", ""

@@ -42,7 +42,7 @@ def _explained(profile: Profile) -> Iterator[None]:
     """Mark the errors of credential sources, which would otherwise pass for errors of Lambda."""
     try:
         yield
-    except (aws.ProfileNotFound, aws.PartialCredentialsError, aws.NoRegionError):
+    except aws.ProfileNotFound, aws.PartialCredentialsError, aws.NoRegionError:
         raise  # map_client_error explains these
     except Exception as error:  # noqa: BLE001 - botocore lets parser and OS errors through.
         is_default = profile.name == "default"

@@ -33,7 +33,7 @@ def is_about_the_object(error: Any) -> bool:
     """Whether a 404 refers to a missing object rather than a missing API."""
     try:
         return bool(json.loads(error.body).get("details", {}).get("name"))
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return False
 
 
@@ -109,7 +109,7 @@ def _message(error: Any) -> str:
     text = error.body or ""
     try:
         return str(json.loads(text).get("message", ""))[:600]
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return str(text[:200])
 
 

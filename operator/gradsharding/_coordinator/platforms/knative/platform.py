@@ -504,5 +504,5 @@ def _detail(text: str) -> str:
     """Extract the error message from a failed reducer's response."""
     try:
         return str(json.loads(text)["error"])[:500]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return "the function returned an unexpected response"

@@ -197,6 +197,6 @@ def _contains(actual: Any, wanted: Any) -> bool:
         return (
             isinstance(actual, list)
             and len(actual) == len(wanted)
-            and all(map(_contains, actual, wanted))
+            and all(map(_contains, actual, wanted, strict=True))
         )
     return bool(actual == wanted)

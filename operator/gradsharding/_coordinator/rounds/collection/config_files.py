@@ -100,7 +100,7 @@ def copy_config(
     try:
         sizes = _list_sizes(bucket, spec)
         names, left_out = _sort_files(sizes, spec)
-    except (RoundFailed, StoreRefused):
+    except RoundFailed, StoreRefused:
         message = (
             "no config files were copied, because the folder spec.output.configFrom was emptied "
             "or cannot be listed: copy them next to the output before loading it"

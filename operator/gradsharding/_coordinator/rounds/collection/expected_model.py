@@ -80,7 +80,7 @@ class ExpectedModel:
         header, reader = self._opened
         try:
             return sampler.read(replace(header, tensors=self._selected(header)), reader)
-        except (ObjectGone, StoreRefused):
+        except ObjectGone, StoreRefused:
             return {}
 
     def reject_other_tensors(
@@ -216,7 +216,7 @@ class ExpectedModel:
                 return None
             reader = UpdateReader(self._bucket, [UpdateObject(info.key, info.etag)])
             return OpenedModel(reader.header(0, info.size, MODEL_HEADER_LIMIT), reader)
-        except (ObjectGone, StoreRefused, UpdateError):
+        except ObjectGone, StoreRefused, UpdateError:
             return None
 
     @cached_property

@@ -91,7 +91,7 @@ class _Process:
                     _write(child.stdin, message)
                 error, count = json.loads(_read(child.stdout))
                 return error, [_read_table(child.stdout) for _ in range(count)]
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 self.end()
             except BaseException:
                 self.end()  # after Ctrl-C, the next request would get this one's response

@@ -31,7 +31,7 @@ class RoundMembers:
     prefixes: tuple[str, ...]
 
     @staticmethod
-    def of(members: Sequence[Member] | None, *prefixes: str) -> "RoundMembers | None":
+    def of(members: Sequence[Member] | None, *prefixes: str) -> RoundMembers | None:
         """Return the membership of a round, or None if anyone's update counts."""
         return (
             None

@@ -113,7 +113,7 @@ class WriteProbe:
         try:
             self._output.abort_earlier()
             self._probe(self._output, self._update_bytes(collected))
-        except (StoreNotWritable, StoreUnreachable):
+        except StoreNotWritable, StoreUnreachable:
             return False
         except StoreRefused:
             pass  # it says nothing about the functions

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from gradsharding._shared.parallel import parallel_map
-
-T = TypeVar("T")
-U = TypeVar("U")
 
 MAX_THREADS = 64
 """Additional threads in the whole process. Without a free one, a caller reads sequentially, so a
@@ -21,7 +18,7 @@ MAX_AT_ONCE = 8
 _free_threads = threading.BoundedSemaphore(MAX_THREADS)
 
 
-def read_each(
+def read_each[T, U](
     read: Callable[[T], U], items: Iterable[T], threads: threading.Semaphore = _free_threads
 ) -> list[U]:
     """Return ``read(item)`` for each item. The reads must be valid in any order.
@@ -32,7 +29,7 @@ def read_each(
     return parallel_map(read, items, MAX_AT_ONCE, name="read", budget=threads)
 
 
-def read_both(first: Callable[[], T], second: Callable[[], U]) -> tuple[T, U]:
+def read_both[T, U](first: Callable[[], T], second: Callable[[], U]) -> tuple[T, U]:
     """Return the results of two reads, as ``read_each`` does."""
     reads: list[Callable[[], Any]] = [first, second]
     first_result, second_result = read_each(lambda read: read(), reads)

@@ -150,7 +150,7 @@ class BestTracker:
             for index, by_evaluations in enumerate(self._by_evaluations):
                 by_evaluations.restore(state["by_evaluations"][index], read)
 
-    def copy(self) -> "BestTracker":
+    def copy(self) -> BestTracker:
         """Return a tracker on which a value can be tried without affecting this one."""
         other = copy.copy(self)
         other._by_updates = copy.deepcopy(self._by_updates)

@@ -48,7 +48,7 @@ class Evaluated(NamedTuple):
         """The total weight of the scores."""
         return sum(score.weight for score in self.scores.values())
 
-    def shared_with(self, other: "Evaluated") -> "Evaluated":
+    def shared_with(self, other: Evaluated) -> Evaluated:
         """Keep the scores of the members that were to score the other model too, on the same data."""
         scores = {
             name: score
@@ -57,7 +57,7 @@ class Evaluated(NamedTuple):
         }
         return self._replace(scores=scores)
 
-    def following(self, later: "Evaluated") -> "Evaluated":
+    def following(self, later: Evaluated) -> Evaluated:
         """Adopt the new sizes of the test sets that a later evaluation has used too."""
         sizes = dict(self.sizes)
         for name, old in self.sizes.items():
@@ -66,7 +66,7 @@ class Evaluated(NamedTuple):
                 sizes[name] = (old[-1], new[-1])
         return self._replace(sizes=sizes)
 
-    def as_measured(self) -> "Evaluated":
+    def as_measured(self) -> Evaluated:
         """Return to the sizes on which this model was scored, which undoes ``following``."""
         sizes = dict(self.sizes)
         for name, score in self.scores.items():
@@ -74,7 +74,7 @@ class Evaluated(NamedTuple):
                 sizes[name] = (score.weight,)
         return self._replace(sizes=sizes)
 
-    def has_fewer_examples(self, other: "Evaluated") -> bool:
+    def has_fewer_examples(self, other: Evaluated) -> bool:
         """Check whether the other model was scored on clearly more examples, where that is known."""
         common = self.shared_with(other).scores.keys() & other.scores.keys()
         sized = [name for name in common if self.sizes[name] and other.sizes[name]]
@@ -82,7 +82,7 @@ class Evaluated(NamedTuple):
         other_examples = sum(other.scores[name].weight for name in sized)
         return other_examples > _SIZE_TOLERANCE * own_examples
 
-    def on_any_data(self) -> "Evaluated":
+    def on_any_data(self) -> Evaluated:
         """Forget the sizes, so that only the members decide whether this is comparable."""
         return self._replace(sizes=dict.fromkeys(self.sizes, ()))
 

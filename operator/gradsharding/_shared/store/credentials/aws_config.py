@@ -162,7 +162,7 @@ def _read(file: str) -> dict[str, dict[str, str]]:
     parser = configparser.ConfigParser(interpolation=None)  # A secret key may contain "%".
     try:
         parser.read(file)
-    except (configparser.Error, UnicodeDecodeError):
+    except configparser.Error, UnicodeDecodeError:
         raise StoreRefused(
             f"The AWS file {file} cannot be parsed: fix it, or set AWS_ACCESS_KEY_ID, "
             "AWS_SECRET_ACCESS_KEY and AWS_REGION instead.",

@@ -107,7 +107,7 @@ def _fetch_with_minio(source: str, endpoint: str | None, timeout: Timeout) -> Is
             f"Cannot get credentials from {source}: the service did not respond. Check the network "
             f"and the role, or provide static credentials.{hint}"
         ) from None
-    except (ValueError, LookupError, OSError, SyntaxError, AttributeError, TypeError):
+    except ValueError, LookupError, OSError, SyntaxError, AttributeError, TypeError:
         # minio's messages can contain the request URL, which holds the web identity token.
         raise StoreRefused(
             f"Cannot get credentials from {source}: the token is unreadable, the request was denied "

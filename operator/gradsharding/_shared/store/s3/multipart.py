@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from gradsharding._shared.store.wire import xml as s3_xml
 
@@ -12,7 +12,6 @@ if TYPE_CHECKING:
 
     from gradsharding._shared.store.wire.response import Response
 
-T = TypeVar("T")
 
 MIN_PART_BYTES = 5 << 20
 
@@ -39,7 +38,7 @@ def joined_etag(etags: Mapping[int, str]) -> str:
     return f"{md5}-{len(etags)}"
 
 
-def list_entries(
+def list_entries[T](
     get: Callable[[Mapping[str, str]], Response],
     query: Mapping[str, str],
     parse: Callable[[Response], s3_xml.Page[T]],

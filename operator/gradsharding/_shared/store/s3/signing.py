@@ -69,7 +69,7 @@ def is_signed_with(url: str, credentials: Credentials) -> bool:
         signature = query.pop("X-Amz-Signature")
         access_key, _, region, _, _ = query["X-Amz-Credential"].rsplit("/", 4)
         signed_at = datetime.fromisoformat(query["X-Amz-Date"])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return False
     headers = {"host": parts.netloc}
     pairs = _canonical_query(query)

@@ -485,7 +485,7 @@ def clock_offset(date: str, sent: datetime, received: datetime) -> timedelta:
     """Return the store's clock minus ours, from a Date header; zero if within a minute."""
     try:
         theirs = _parse_date(date)
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         return timedelta(0)
     return timedelta(0) if sent - SKEW <= theirs <= received + SKEW else theirs - received
 

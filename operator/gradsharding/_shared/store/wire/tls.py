@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding_reducer.network.certificates import (
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 _HOW_TO_TRUST = (
     "provide the certificate of the CA that signed it (AWS_CA_BUNDLE, or spec.store.caSecretName "
@@ -50,7 +49,7 @@ def context_from_pem(ca_pem: str | None) -> ssl.SSLContext:
     if ca_pem is not None:
         try:
             trust_ca(context, pem=ascii_of(ca_pem))
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             raise StoreRefused(
                 "The store's CA certificate is not PEM: provide the text of a ca.crt file.",
                 "InvalidCertificate",
@@ -69,14 +68,14 @@ def context_from_file(ca_file: str) -> ssl.SSLContext:
         # A pipe can be read only once, so its context is never shared.
         version = path.read_bytes() if path.is_file() else object()
         return _shared_context(ca_file, version)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise StoreRefused(
             f"The CA file {ca_file} cannot be read as PEM: fix it, or unset AWS_CA_BUNDLE.",
             "CaBundle",
         ) from None
 
 
-def following_file(
+def following_file[T](
     ca_file: str, first: Callable[[], T], read: Callable[[str], T]
 ) -> Callable[[], T]:
     """Return a function that gives ``read`` of a file's current content, so a CA can be rotated.

@@ -5,13 +5,10 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Generic, TypeVar
 from urllib.parse import unquote_plus
 from xml.etree import ElementTree
 
 from gradsharding._shared.store import ObjectInfo
-
-T = TypeVar("T")
 
 _CODE = re.compile(r"[A-Za-z0-9.:_-]{1,64}")
 
@@ -21,7 +18,7 @@ class MalformedResponse(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Page(Generic[T]):
+class Page[T]:
     """One page of a listing. ``after`` is the query for the next page, or None on the last."""
 
     entries: Sequence[T]
@@ -40,7 +37,7 @@ def parse(body: bytes) -> ElementTree.Element:
         if "<!DOCTYPE" in text or "\0" in text:
             raise MalformedResponse
         return ElementTree.fromstring(text)  # noqa: S314
-    except (UnicodeDecodeError, ElementTree.ParseError, ValueError):
+    except UnicodeDecodeError, ElementTree.ParseError, ValueError:
         raise MalformedResponse from None
 
 

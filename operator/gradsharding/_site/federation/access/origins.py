@@ -25,7 +25,7 @@ class _Origin(NamedTuple):
     host: str
     port: int
 
-    def includes(self, other: "_Origin") -> bool:
+    def includes(self, other: _Origin) -> bool:
         if (self.scheme, self.port) != (other.scheme, other.port):
             return False
         if not self.host.startswith(ANY_BUCKET):

@@ -123,7 +123,7 @@ def _read_object(path: Path) -> tuple[dict[str, Any], list[str]]:
             document = json.loads(retry_if_stale(path.read_bytes, path))
     except OSError as error:
         return {}, [f"ignoring the metrics in {path}: {error.strerror}"]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     if not isinstance(document, dict):
         expected = f'a JSON object of at most {_MAX_BYTES >> 10} KiB, such as {{"loss": 0.31}}'

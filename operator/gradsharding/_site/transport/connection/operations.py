@@ -10,7 +10,7 @@ import dataclasses
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gradsharding._shared.store.s3.multipart import (
     EndlessListing,
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from gradsharding._shared.store.wire.response import Response
     from gradsharding._site.transport.connection.access import Access
 
-T = TypeVar("T")
 
 IF_ABSENT = {"If-None-Match": "*"}
 """The condition of a write that must not replace an object."""
@@ -314,7 +313,7 @@ def _payload_headers(store: Access, payload: Payload) -> tuple[dict[str, str], d
     return (checksum, length) if store.can_sign else ({}, length | checksum)
 
 
-def _parse(read: Callable[[bytes], T], response: Response) -> T:
+def _parse[T](read: Callable[[bytes], T], response: Response) -> T:
     try:
         return read(response.body)
     except s3_xml.MalformedResponse:

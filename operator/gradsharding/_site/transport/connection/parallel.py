@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from gradsharding._shared.parallel import parallel_map
-
-T = TypeVar("T")
 
 _thread = threading.local()
 
@@ -29,7 +26,7 @@ def stop_if_cancelled() -> None:
         raise _CancelledError
 
 
-def run_all(work: Callable[[T], None], items: Iterable[T], parallel: int) -> None:
+def run_all[T](work: Callable[[T], None], items: Iterable[T], parallel: int) -> None:
     """Call ``work`` for each item in ``parallel`` threads.
 
     After a failure or an interrupt, no new item starts, running ones finish, and the first error is

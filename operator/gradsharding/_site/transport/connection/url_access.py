@@ -191,7 +191,7 @@ class UrlAccess(Access):
         timeouts = (self.retry_policy.connect, self.retry_policy.read)
         try:
             response = self._sender.connections.send("HEAD", url, {}, None, 0, timeouts)
-        except (NoResponse, StoreRefused):
+        except NoResponse, StoreRefused:
             return None
         if response.status not in (200, 503) or "X-Minio-Write-Quorum" not in response.headers:
             return None

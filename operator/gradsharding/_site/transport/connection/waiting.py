@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from gradsharding._shared.store.wire.polling import QUICKEST_SECONDS, quick_pause
 from gradsharding.errors import StoreError, StoreNotWritable, StoreUnreachable
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("gradsharding.client")
 
 Tell = Callable[[str], object]
-T = TypeVar("T")
 
 _READS_PER_SECOND = 500
 """The rate that the quick polls of all sites together stay below."""
@@ -244,7 +243,7 @@ class WriteBackoff:
         return pause
 
 
-def retry_until_reachable(
+def retry_until_reachable[T](
     request: Callable[[], T], tell: Tell, pause_seconds: float = 5.0, *, write_seconds: float = inf
 ) -> T:
     """Call ``request`` until the store is reachable, and report each kind of cause once.

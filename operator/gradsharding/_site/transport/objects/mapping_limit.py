@@ -29,6 +29,6 @@ def _can_map(size: int) -> bool:
         return True
     try:
         mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE).close()  # untouched, so it uses no memory
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return False
     return True

@@ -218,7 +218,7 @@ def _module_folders(folder: Path) -> set[str]:
     try:
         modules = json.loads((folder / "modules.json").read_bytes())
         return {module["path"].partition("/")[0] for module in modules}
-    except (OSError, ValueError, TypeError, KeyError, AttributeError):
+    except OSError, ValueError, TypeError, KeyError, AttributeError:
         return set()
     except RecursionError:
         raise UpdateError(

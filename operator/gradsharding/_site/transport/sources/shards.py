@@ -120,7 +120,7 @@ def open_shards(index_path: Path, opened: OpenFiles) -> tuple[list[ModelFile], M
         total=MODEL_HEADER_LIMIT,
     )
     whole = checkpoint.joined([logical(header) for header in headers], index.metadata)
-    return list(map(ModelFile, contents.values(), headers)), whole.metadata
+    return list(map(ModelFile, contents.values(), headers, strict=True)), whole.metadata
 
 
 def as_one_file(

@@ -29,7 +29,7 @@ class Fingerprint:
     parts: dict[str, str] = field(default_factory=dict)
     full_parts: dict[str, str] = field(default_factory=dict)
 
-    def differences(self, other: "Fingerprint") -> list[str]:
+    def differences(self, other: Fingerprint) -> list[str]:
         """Name the parts that differ."""
         if bool(self.parts) != bool(other.parts):
             return [ITSELF]

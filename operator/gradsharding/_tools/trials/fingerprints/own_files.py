@@ -36,7 +36,7 @@ class OwnFiles:
             return
         try:
             code = compile(path.read_bytes(), path, "exec", dont_inherit=True)
-        except (OSError, SyntaxError, ValueError):
+        except OSError, SyntaxError, ValueError:
             self.digests[name] = "invalid"  # Running it reports why.
             return
         self.digests[name] = bytecode.code_digest(code)

@@ -28,7 +28,7 @@ def read_versions(folder: TrialFolder) -> list[Version]:
         return []
     try:
         return [_parse(version) for version in json.loads(folder.functions.read_bytes())]
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         raise UsageError(
             f"{folder.functions} is damaged. Delete it to continue without noticing whether the "
             "functions have changed."

@@ -85,7 +85,7 @@ class OwnModules:
         return self._library_objects.get(id(value), value)
 
     @cached_property
-    def _library_objects(self) -> dict[int, "_LibraryObject"]:
+    def _library_objects(self) -> dict[int, _LibraryObject]:
         found: dict[int, _LibraryObject] = {}
         for module in list(sys.modules.values()):
             # Subclasses may be lazy, and would be loaded by a look at them.

@@ -14,16 +14,13 @@ from functools import partial
 from multiprocessing import Pipe
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from gradsharding._site.joining.command.process import describe_status, guarding
 from gradsharding._site.joining.command.process_tree import ProcessTree
 from gradsharding._tools.trials.logs import read_tail
 from gradsharding._tools.trials.workers.merging import shared_name_warning
 from gradsharding._tools.trials.workers.packing import pack
-
-Task = TypeVar("Task")
-Result = TypeVar("Result")
 
 _COMMAND = (sys.executable, "-P", "-u", "-m", "gradsharding._tools.trials.workers.main")
 _POOL_VARIABLE = "GRADSHARDING_POOL"
@@ -37,7 +34,7 @@ class TaskFailed(Exception):
 
 
 @contextmanager
-def worker_pool(
+def worker_pool[Task, Result](
     handle: Callable[[Task], Result],
     count: int,
     environment: Mapping[str, str],
@@ -122,7 +119,7 @@ class _Worker:
         try:
             self.connection.send(task)
             response = self.connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             status = describe_status(self._process.wait())
             message = f"its worker exited with {status}\n{self._startup_output()}"
             raise TaskFailed(message.rstrip()) from None

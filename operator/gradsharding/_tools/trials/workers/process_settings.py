@@ -45,7 +45,7 @@ class ProcessSettings:
     keras_dtypes: tuple[str, str] | None
 
     @classmethod
-    def read(cls) -> "ProcessSettings":
+    def read(cls) -> ProcessSettings:
         """Return those of this process."""
         start_method = multiprocessing.get_start_method(allow_none=True)
         return cls(start_method, np.geterr(), _read_torch(), _read_jax(), _read_keras())

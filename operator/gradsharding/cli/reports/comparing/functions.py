@@ -18,7 +18,7 @@ class _Seeded(NamedTuple):
     fingerprint: Fingerprint
     seed: object
 
-    def differences(self, other: "_Seeded") -> list[str]:
+    def differences(self, other: _Seeded) -> list[str]:
         """Leave out seeds, such as the variable of a loop over them that the function captures."""
         return [
             name

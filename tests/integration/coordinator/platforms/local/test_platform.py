@@ -580,7 +580,7 @@ def runs(pid):
     """Check whether a process is alive. A zombie counts as dead, since we cannot reap it."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

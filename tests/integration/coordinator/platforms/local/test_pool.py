@@ -117,7 +117,7 @@ def status(pid, field):
 def has_exited(pid):
     try:
         return status(pid, "State") == "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 
