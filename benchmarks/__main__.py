@@ -1,7 +1,5 @@
 """Run a benchmark suite: ``python -m benchmarks NAME [OPTIONS]``. Without a name, list them."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 The text around the lists is written by hand.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

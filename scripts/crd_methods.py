@@ -10,8 +10,6 @@ that group, and so is the same list in its message::
 The comment works above an enum too. Everything else in the files stays as it was written.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Generate docs/reference/round.md and docs/reference/series.md from the CRDs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path

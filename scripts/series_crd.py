@@ -3,8 +3,6 @@
 The rest of the series CRD is written by hand, apart from the names that ``crd_methods`` fills in.
 """
 
-from __future__ import annotations
-
 import copy
 import shutil
 from collections.abc import Mapping

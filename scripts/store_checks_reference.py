@@ -1,7 +1,5 @@
 """Generate docs/reference/store-checks.md from the checks of ``gradsharding doctor``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gradsharding._shared.store.checks import FACTS, Fact

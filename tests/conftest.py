@@ -1,7 +1,5 @@
 """Fixtures and hooks shared by all test directories."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

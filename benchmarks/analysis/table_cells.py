@@ -1,7 +1,5 @@
 """Define the comparison with the paper's algorithm and the trees: its models and its settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import ceil
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The IAM policies that ``lambda_real`` needs, for the functions' role and for the caller."""
 
-from __future__ import annotations
-
 import json
 
 _NAMES = "gradsharding-bench-*"

@@ -1,7 +1,5 @@
 """Run the reducer as a local function. It imports what the Lambda entry point imports before reading its task."""
 
-from __future__ import annotations
-
 from process import exit_now
 
 import gradsharding_reducer.entrypoints.aws_lambda  # noqa: F401

@@ -1,7 +1,5 @@
 """Argument parsing shared by the benchmark scripts."""
 
-from __future__ import annotations
-
 import os
 from argparse import ArgumentParser, ArgumentTypeError, RawDescriptionHelpFormatter
 from pathlib import Path

@@ -5,8 +5,6 @@ counts (11,181,642 and 134,301,514). As in the paper, intermediate sizes are mul
 models are F32.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cache
 from math import prod

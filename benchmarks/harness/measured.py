@@ -4,8 +4,6 @@ A child's ``ru_maxrss`` starts at its parent's memory. This file therefore runs 
 to spawn the process: that interpreter's 15 MB are below every measured value.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -7,8 +7,6 @@ FOLDER is the parent cgroup that ``folder`` returns. As on Lambda, the quota app
 caller runs ``sweep`` after the program exits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import runpy

@@ -5,8 +5,6 @@ size, as Hugging Face does, which gives the published number of files. The two m
 are published in FP8: here they have no scales, and their routers' biases are BF16 too.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from functools import cached_property

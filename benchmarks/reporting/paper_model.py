@@ -3,8 +3,6 @@
 python -m benchmarks paper_model
 """
 
-from __future__ import annotations
-
 from analysis.paper_model import summarize
 from baselines.models import agreement
 from harness.arguments import parser_for

@@ -11,8 +11,6 @@ Arrays are named by their path, as in ``gradsharding.numpy``: ``{"dense": {"kern
 ``TensorsLeftOut`` warning if they hold values.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read and write task and result JSON, validating every field and rejecting unknown ones."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

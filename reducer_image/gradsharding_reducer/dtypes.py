@@ -6,8 +6,6 @@ To add a type, add a ``Dtype`` record to ``_ALL``. If it needs its own arithmeti
 This module does not import numpy, so the planner can use it without loading numpy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto

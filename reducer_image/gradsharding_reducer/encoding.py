@@ -5,8 +5,6 @@ values. The last block is padded. A file's *stored* offsets count the aggregated
 order, each in its encoding, without gaps. Spans map canonical offsets to them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Record the invalid values that an invocation reads, with their source and first offset."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

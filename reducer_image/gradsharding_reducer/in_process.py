@@ -4,8 +4,6 @@
 disk, where a small block stays in the CPU cache between its read and its write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import cast

@@ -1,7 +1,5 @@
 """Lifecycle, persistence and startup errors of the embedded store."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -9,8 +9,6 @@ To test another store too, set S3_CONTRACT_ENDPOINT, AWS credentials and, option
 S3_CONTRACT_BUCKET (default: contract).
 """
 
-from __future__ import annotations
-
 import io
 import os
 import uuid

@@ -1,7 +1,5 @@
 """A loopback mock of the AWS services that issue credentials: STS, SSO, logins, containers and instances."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -5,8 +5,6 @@ relies on: resource versions, generations, JSON patch tests, the status subresou
 resumable watches. It runs in its own thread, so tests are plain synchronous functions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

@@ -4,8 +4,6 @@ It passes the same contract tests as a real store. ``before`` and ``after`` run 
 operation, so that a test can count operations, crash a process or change the store in between.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hmac

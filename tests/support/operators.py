@@ -1,7 +1,5 @@
 """Run the real operator, including Kopf, in a thread against a mock API server and memory store."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import http.client

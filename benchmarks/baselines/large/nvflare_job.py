@@ -3,8 +3,6 @@
 python nvflare_job.py MODEL.safetensors
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

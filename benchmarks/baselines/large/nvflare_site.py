@@ -1,7 +1,5 @@
 """An NVFlare site that changes the received tensors in place, so that training takes no memory."""
 
-from __future__ import annotations
-
 import nvflare.client as flare
 
 flare.init()

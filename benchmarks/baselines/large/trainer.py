@@ -6,8 +6,6 @@ It streams the model, and writes shards if it got shards. It first creates the f
 With ``--link``, the update consists of hard links to the unchanged shards, and takes no space.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

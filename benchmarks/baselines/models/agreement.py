@@ -3,8 +3,6 @@
 A row agrees if its time is within 20% or two standard deviations, whichever is wider, and its cost within 15%.
 """
 
-from __future__ import annotations
-
 from dataclasses import astuple
 from math import log
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Rows without ``sd`` were measured once. ``usd_per_1000`` is the Lambda and S3 bill, excluding the clients' requests.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 CLIENTS = 20

@@ -1,7 +1,5 @@
 """Flower's FedAvg as an app for ``flwr run``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict

@@ -5,8 +5,6 @@ python nvflare_job.py PORT HOST:PORT HOST:PORT HOST:PORT
 WHOLE_ROUND_QUANTIZER names one of NVFlare's quantizers, for both directions.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """NVFlare's NumPy persistor handles a single array. This one does the same for named tensors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

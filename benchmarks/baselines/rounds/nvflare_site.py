@@ -1,7 +1,5 @@
 """One NVFlare site, written with its client API."""
 
-from __future__ import annotations
-
 import nvflare.client as flare
 from workload import Workload
 

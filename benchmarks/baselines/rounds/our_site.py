@@ -3,8 +3,6 @@
 python our_site.py SITE ENDPOINT BUCKET POINTER
 """
 
-from __future__ import annotations
-
 import sys
 
 from workload import Workload

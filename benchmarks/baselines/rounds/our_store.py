@@ -1,7 +1,5 @@
 """Run the embedded store of this interpreter's GradsSharding, and write its address and keys."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import signal

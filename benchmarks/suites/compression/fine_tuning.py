@@ -4,8 +4,6 @@ The text is the Python language reference that ships with Python (``pydoc_data``
 contiguous share of it, so their topics differ. Evenly spaced passages of all shares are held out.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pydoc_data.topics import topics

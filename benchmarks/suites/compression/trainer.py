@@ -1,7 +1,5 @@
 """Keep ``fine_tuning.py`` running, because importing torch takes as long as a round of training."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -9,8 +9,6 @@ needs `make nvflare torch`). The part `largest` (one plain round of one site) ru
 workload, each part replaces its own published figures.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sys

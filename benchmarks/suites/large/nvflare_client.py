@@ -1,7 +1,5 @@
 """Measure the memory of an NVFlare client that receives a model and sends it back."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Run a series with the commands that users type, and record what each ``join`` uses."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Sample the memory and the disk space that a running process uses."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Install the chart in a namespace of its own, observe its operator and remove it."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

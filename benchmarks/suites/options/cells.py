@@ -1,7 +1,5 @@
 """The rows and columns of the table. ``examples/fashion_mnist/mlp.py`` has the sites' settings."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 SITES = tuple(f"site-{index}" for index in range(5))

@@ -1,7 +1,5 @@
 """Run the product as it was at another Git revision."""
 
-from __future__ import annotations
-
 import compileall
 import shutil
 import subprocess

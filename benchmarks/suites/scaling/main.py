@@ -12,8 +12,6 @@ parts:
 The selected parts are replaced in benchmarks/results/growth.json, and docs/benchmarks/ is rendered.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

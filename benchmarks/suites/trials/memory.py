@@ -1,7 +1,5 @@
 """Measure the memory of a process with all its descendants."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

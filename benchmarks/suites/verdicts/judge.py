@@ -3,8 +3,6 @@
 This is a script, so that the interpreter of another revision can run it.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

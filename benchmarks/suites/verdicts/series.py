@@ -1,7 +1,5 @@
 """Train a seeded series on digits with FedAvg, and record what each site would report."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 

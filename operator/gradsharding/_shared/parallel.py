@@ -6,8 +6,6 @@ what the calls use. A caller that needs another policy for errors wraps its func
 ``parallel_map`` returns all results at once, and ``results_in_order`` streams them.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

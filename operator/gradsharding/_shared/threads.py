@@ -1,7 +1,5 @@
 """Run blocking work in a daemon thread, so that it neither queues nor delays process exit."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

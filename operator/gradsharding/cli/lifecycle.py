@@ -1,7 +1,5 @@
 """Stop a command cleanly on the first Ctrl-C."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Render the progress and result of ``gradsharding run`` for a series."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

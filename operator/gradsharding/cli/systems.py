@@ -1,7 +1,5 @@
 """Adapt commands to the operating system."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

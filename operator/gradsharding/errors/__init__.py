@@ -3,8 +3,6 @@
 Each message states what went wrong, where, and how to fix it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from gradsharding.errors.reason import AnyReason, Reason

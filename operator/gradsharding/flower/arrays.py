@@ -1,7 +1,5 @@
 """Convert between Flower's ArrayRecord and numpy arrays, and name the fields of messages."""
 
-from __future__ import annotations
-
 import io
 import math
 from collections.abc import Mapping

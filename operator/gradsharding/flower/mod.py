@@ -1,7 +1,5 @@
 """The client mod, which moves an unmodified app's arrays through the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Parse untrusted JSON strictly, rejecting anything ambiguous, or else leniently."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, NoReturn

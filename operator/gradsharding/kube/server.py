@@ -4,8 +4,6 @@ The operator is healthy while its event loop is responsive and every running rou
 recently. Kubernetes API problems affect only readiness, because a restart would not fix them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

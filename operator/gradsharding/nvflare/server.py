@@ -1,7 +1,5 @@
 """The server workflow: a FedAvg that never holds a client's arrays."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 It is sent in place of a task. An earlier reducer therefore rejects it as an invalid task.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gradsharding_reducer.custom.declaration import CustomFunction, read_function

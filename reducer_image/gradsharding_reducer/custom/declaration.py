@@ -1,7 +1,5 @@
 """Describe a user's function in resources, plans, tasks and manifests, without its code."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

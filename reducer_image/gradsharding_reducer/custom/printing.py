@@ -3,8 +3,6 @@
 The function's file gets a ``print`` of its own: redirecting stdout would affect all threads.
 """
 
-from __future__ import annotations
-
 import builtins
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Task decoding, signal handling and error reporting for all entry points. Imports no numpy."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

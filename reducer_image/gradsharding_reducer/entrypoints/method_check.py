@@ -1,7 +1,5 @@
 """Respond to a series that asks whether this reducer can run a user's function."""
 
-from __future__ import annotations
-
 from gradsharding_reducer.custom.check_documents import CheckResult, read_check_request
 from gradsharding_reducer.custom.declaration import MethodError, MethodUnavailable
 from gradsharding_reducer.custom.mixing import check_before_training

@@ -6,8 +6,6 @@ tasks; see ``entrypoints.worker``. Only subprocesses honor ``HTTPS_PROXY``, ``HT
 ``NO_PROXY``.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -8,8 +8,6 @@ Progress, errors and exit codes are those of ``entrypoints.pipe``, and any error
 It also exits at the end of its input, on SIGTERM, and after IDLE_SECONDS without a task.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import select

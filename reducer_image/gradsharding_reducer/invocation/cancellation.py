@@ -1,7 +1,5 @@
 """Stop a running invocation when its caller disconnects or the process receives SIGTERM."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

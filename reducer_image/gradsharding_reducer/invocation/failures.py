@@ -1,7 +1,5 @@
 """Exceptions that end an invocation before its work is done."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gradsharding_reducer.task import Outcome, Refusal

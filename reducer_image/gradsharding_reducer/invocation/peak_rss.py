@@ -1,7 +1,5 @@
 """Read this process's resident memory and its peak. macOS reports only the peak."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Start threads with small stacks: the default 8 MiB counts toward caps on reserved memory."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ The operator and the reducer share these functions. Both resolve a name once per
 connect to the validated result, so a DNS server cannot substitute another address (DNS rebinding).
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import time

@@ -3,8 +3,6 @@
 Both come from the function's configuration, never from a task.
 """
 
-from __future__ import annotations
-
 import http.client
 import ssl
 import threading

@@ -4,8 +4,6 @@ Waking up for every TCP segment, or passing through Python's file and socket lay
 record, costs more than copying the bytes and takes CPU time from the folding thread.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import sys

@@ -4,8 +4,6 @@ A URL that was presigned before its body existed cannot carry a checksum, and AW
 unsigned ``Content-MD5``. The reducer and URL-only clients compare the returned ETag instead.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

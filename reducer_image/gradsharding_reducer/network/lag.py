@@ -8,8 +8,6 @@ since it last did. Silence is therefore lag too. Everything else here keeps a sl
 overloaded store from being mistaken for one bad connection.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Mapping

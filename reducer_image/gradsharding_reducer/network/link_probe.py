@@ -1,7 +1,5 @@
 """Tell an outage of the link from one dead connection, by opening another to the same address."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import time

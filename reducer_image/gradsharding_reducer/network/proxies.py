@@ -4,8 +4,6 @@ The reducer and the S3 transport share this rule. It makes no DNS queries, becau
 proxy often cannot resolve external names.
 """
 
-from __future__ import annotations
-
 import base64
 import ipaddress
 from collections.abc import Mapping

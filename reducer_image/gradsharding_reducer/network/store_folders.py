@@ -4,8 +4,6 @@ A process learns that from the trial that runs in it, or from the environment in
 has started it. No URL, invitation, resource or task can therefore name a local file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A model can have one run per tensor, and a task as many extents. All lookups use
 task takes time proportional to its runs plus its blocks, never to their product.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Locate each block in the stored bytes of encoded updates. No I/O and no numpy."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple

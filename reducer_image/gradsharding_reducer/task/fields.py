@@ -1,7 +1,5 @@
 """The nested fields of a task. Their attribute names are part of the JSON format."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -6,8 +6,6 @@ follows it as a line of 32 spaces and tabs, one per bit. JSON parsers skip that 
 earlier releases reject a record with an unknown field.
 """
 
-from __future__ import annotations
-
 import zlib
 
 _BITS = bytes.maketrans(b"01", b" \t")

@@ -1,7 +1,5 @@
 """The result of one invocation, which is also stored as its shard record."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum

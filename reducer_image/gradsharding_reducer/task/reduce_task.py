@@ -1,7 +1,5 @@
 """The task of one invocation, and its JSON format."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from sys import intern

@@ -1,7 +1,5 @@
 """Retry policy: whether, when and with what read sizes a shard is invoked again. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 

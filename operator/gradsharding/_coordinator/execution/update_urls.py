@@ -1,7 +1,5 @@
 """Sign the URL of each file that a plan's tasks read, once for all shards that start together."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ A plan lists each table of encodings once, since sites usually encode alike. An 
 would multiply its size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property, partial

@@ -7,8 +7,6 @@ Everything is in the pointer's bucket::
     <pointer key>.evaluations/<model>.json            opened, then frozen once, by the runner
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping

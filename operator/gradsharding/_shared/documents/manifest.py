@@ -6,8 +6,6 @@ it. Only the output and its parts are required: most other fields depend on the 
 release that wrote them. Whether the values are *true* is the job of ``verification``.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field

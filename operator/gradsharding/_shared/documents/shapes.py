@@ -1,7 +1,5 @@
 """Describe the expected shape of a JSON document, and find the first field that deviates."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterable, Mapping

@@ -3,8 +3,6 @@
 A presigned URL is a credential for its object, so no message or ``repr`` shows one.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -5,8 +5,6 @@ coordinator could make all sites but one train nothing, and read that one's upda
 site must compute every argument itself.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A site's long-term Ed25519 key."""
 
-from __future__ import annotations
-
 import base64
 import json
 

@@ -1,7 +1,5 @@
 """The model digest: what a roster pins of the files that sites give to their trainers."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The phases of a secure round, and the keys and size limits of their objects."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from gradsharding._shared.update_key import update_key

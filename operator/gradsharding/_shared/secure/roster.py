@@ -1,7 +1,5 @@
 """The roster: who takes part, and on what terms. Sites pin its fingerprint."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import string

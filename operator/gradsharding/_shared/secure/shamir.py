@@ -1,7 +1,5 @@
 """Shamir's secret sharing of 32-byte secrets. A share is a polynomial's value at a position."""
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """A site's side of one round. Its secrets live only in this object."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager

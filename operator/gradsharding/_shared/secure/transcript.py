@@ -14,8 +14,6 @@ A *notice* says that a member sits out the rest of the round. It is a message wi
 is never published. Its signature covers no published object, because a restarted site knows none.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Find the files of a local model, given a file, an index or a folder."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ Neither library is imported until such a model is found. The names in an adapter
 adapter's name.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Present local files and S3 objects as one read-only bucket, for a round's collector."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Each input gets a numbered folder. Key order, which is summation order, thus equ
 and inputs with equal names cannot collide. A base model is the only update of its own prefix.
 """
 
-from __future__ import annotations
-
 import glob
 import re
 from collections import Counter

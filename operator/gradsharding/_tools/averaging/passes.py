@@ -1,7 +1,5 @@
 """Run the passes of a plan on this machine's cores, and write the output files."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

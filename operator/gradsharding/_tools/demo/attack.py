@@ -1,7 +1,5 @@
 """Compare aggregation methods when a minority of clients is malicious."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ The network is much wider than 8x8 digits need: S3 parts must be at least 5 MiB,
 24.6 MiB gives four reducers work. All values are float32 and determined by the given seeds.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Estimate the time and cost of a planned round, as the JSON objects that ``plan`` prints."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Plan a round from the updates that exist now, and describe the plan as a JSON object."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import cast

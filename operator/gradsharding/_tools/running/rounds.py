@@ -1,7 +1,5 @@
 """Run one round, with this process as its coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection, Coroutine

@@ -1,7 +1,5 @@
 """Run a series of rounds, with this process as their coordinator."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Collection, Coroutine

@@ -5,8 +5,6 @@ follows edits of the spec. The attempts are kept in memory and the progress in t
 run resumes the series, and gives a failed round all its attempts again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection

@@ -1,7 +1,5 @@
 """Run a coroutine from blocking code, even if the calling thread has a running event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine

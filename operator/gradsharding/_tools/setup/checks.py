@@ -1,7 +1,5 @@
 """Check whether a store supports the S3 behavior that rounds and clients depend on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Compute the reference for one block of a round's outputs, and compare the two."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read what verification needs from a parsed manifest, and reject values that no round writes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Repeat what a round derives before it aggregates: its selection, factors, gram and noise."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import combinations

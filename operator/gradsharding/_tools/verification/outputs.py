@@ -1,7 +1,5 @@
 """Locate a block of the model in each output, and describe a difference that is found there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol

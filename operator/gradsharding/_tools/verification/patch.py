@@ -1,7 +1,5 @@
 """Check the header of a round's patch, and locate the model's blocks in its data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Read blocks of a round's updates and outputs from the store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

@@ -3,8 +3,6 @@
 The manifest names both kinds. If it names none, every tensor is verified as a weight.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from typing import NamedTuple

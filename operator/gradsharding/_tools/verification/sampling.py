@@ -1,7 +1,5 @@
 """Choose the parts of a sampled verification, and record what it has not recomputed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Divide a model into the blocks that a verification compares: all of them, or a sample."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Open the state vectors that a round read and wrote: the optimizer's, then a patch's residual."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Each thread holds one block, so memory use depends on neither model size nor number of updates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial

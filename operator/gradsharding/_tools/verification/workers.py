@@ -3,8 +3,6 @@
 NumPy and the sockets release the GIL, so threads are enough.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

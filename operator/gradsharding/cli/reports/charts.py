@@ -1,7 +1,5 @@
 """Lay out charts with one value per round, in SVG coordinates."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

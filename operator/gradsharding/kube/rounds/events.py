@@ -4,8 +4,6 @@ Each kind of Event is posted once per round, together with the status that impli
 operator reads from the status which ones were posted. NodeLost is posted once per node.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

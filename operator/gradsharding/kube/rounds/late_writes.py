@@ -1,7 +1,5 @@
 """Remove objects that abandoned invocations write after a round ends, once their URLs expire."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Build a round's driver from its credentials, certificates, buckets and platform."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Mapping

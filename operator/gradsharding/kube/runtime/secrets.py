@@ -1,7 +1,5 @@
 """Read credentials from Secrets in a round's namespace."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Read and validate the operator's settings from environment variables."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping

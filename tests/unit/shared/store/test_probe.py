@@ -1,7 +1,5 @@
 """The preflight probe, on stores with and without atomic conditional writes."""
 
-from __future__ import annotations
-
 import uuid
 from threading import Barrier, Event
 

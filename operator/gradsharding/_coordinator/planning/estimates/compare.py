@@ -6,8 +6,6 @@ point lies below that line, the knee is the cheapest option. The idea is from Sa
 "Finding a Kneedle in a Haystack", 2011.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from math import log

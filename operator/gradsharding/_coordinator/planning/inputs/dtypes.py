@@ -4,8 +4,6 @@ Updates that are surplus, rejected or dropped have no vote, so the election is r
 participants change. Stored offsets do not depend on the output's dtypes, so extents stay valid.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Offsets are in bytes. *Canonical* offsets are relative to the start of the output's data section.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_right
 from collections import Counter

@@ -1,7 +1,5 @@
 """The updates that participate in a round, and the objects that contain them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

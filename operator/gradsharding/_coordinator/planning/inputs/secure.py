@@ -1,7 +1,5 @@
 """The unmasking parameters of a secure plan, and the location of the masked words."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any

@@ -4,8 +4,6 @@ A state vector holds one F32 per floating-point element of the model. Its parts 
 same elements as the model's, so that one function writes the same part of all outputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple

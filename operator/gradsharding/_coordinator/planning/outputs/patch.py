@@ -4,8 +4,6 @@ All outputs share their part numbers, and the patch is the smallest of them. Its
 makes the parts of the others large, so they are never longer than that minimum requires.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Count the GETs that scattered tensors add, by the reducer's rules for merging nearby ranges."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Error payloads: https://docs.aws.amazon.com/lambda/latest/dg/runtimes-api.html
 The REPORT line: https://docs.aws.amazon.com/lambda/latest/dg/python-logging.html
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import json

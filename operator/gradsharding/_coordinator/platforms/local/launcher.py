@@ -1,7 +1,5 @@
 """Start subprocesses under a memory cap that the kernel enforces."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The local platform: reducers as subprocesses, with their memory capped by the kernel."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

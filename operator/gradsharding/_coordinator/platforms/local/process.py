@@ -1,7 +1,5 @@
 """Communicate with a reducer subprocess and interpret how it exited."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

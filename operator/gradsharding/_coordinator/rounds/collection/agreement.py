@@ -1,7 +1,5 @@
 """Reject updates whose tensors fit but mean something else: deltas, or another config. No I/O."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Identify the objects that may be updates, and read their headers."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

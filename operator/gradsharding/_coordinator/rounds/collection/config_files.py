@@ -4,8 +4,6 @@ Loaders can then open the output folder directly. Files that they may need but t
 are named in a warning.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence

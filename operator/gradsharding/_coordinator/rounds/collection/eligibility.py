@@ -5,8 +5,6 @@ refused this one. The first rule names the member and not the object, so an upda
 again after it was used cannot count twice. Manifests are final, so no other record is needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Both only guard against mistakes, so a model or config that cannot be read is no
 comparison, each is read once, and only when there is an update.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -9,8 +9,6 @@ A *layout* is the sequence of an update's tensors, whatever files they are in. A
 layout once, and one that only reorders another as a reference to it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading

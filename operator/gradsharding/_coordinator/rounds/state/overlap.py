@@ -1,7 +1,5 @@
 """Overlap independent store reads, with one bound on the threads of all rounds in the process."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -6,8 +6,6 @@ CVE-2026-40344), and its archive extraction writes keys that the signature does 
 not try the flaws: it sends one ordinary, validly signed upload of each kind, and expects a 403.
 """
 
-from __future__ import annotations
-
 from gradsharding._shared.store.checks.bench import LIFETIME, Bench, Exposed, Untried, same
 
 _TRAILER_HEADERS = {

@@ -1,7 +1,5 @@
 """Checks of multipart uploads, through which reducers write one output together."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Read profiles, regions and endpoints from the AWS environment variables and shared files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A botocore session that keeps the store's settings away from other AWS services."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

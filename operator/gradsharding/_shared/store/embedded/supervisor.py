@@ -6,8 +6,6 @@ leftover sockets) are deleted. If the supervisor itself is killed, the kernel ki
 macOS a shell does. This file is run by its path and needs only the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -4,8 +4,6 @@ Nothing here ends a request or changes a timeout. A slow transfer looks like a s
 quiet store is probed with an unsigned ``HEAD /``, and even a rejection proves it reachable.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

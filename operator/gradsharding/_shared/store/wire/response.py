@@ -1,7 +1,5 @@
 """The response of a store, and what its status and error code mean."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

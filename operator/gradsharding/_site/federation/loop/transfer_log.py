@@ -1,7 +1,5 @@
 """Log the size and duration of each download and upload."""
 
-from __future__ import annotations
-
 import logging
 import time
 

@@ -1,7 +1,5 @@
 """Run the pieces of a transfer in parallel until the first failure."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 

@@ -4,8 +4,6 @@ The real classes are never allowed: NumPy's constructors trust their pickled sta
 to treat a file's bytes as pointers. The stand-ins here only store or validate their arguments.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Temporary credentials from every AWS source, against loopback mocks."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import ssl

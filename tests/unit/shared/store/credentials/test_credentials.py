@@ -1,7 +1,5 @@
 """Credential sources: precedence, refresh and errors."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

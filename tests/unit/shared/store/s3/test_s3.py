@@ -1,7 +1,5 @@
 """S3Bucket against a misbehaving server: retries, and the interpretation of responses."""
 
-from __future__ import annotations
-
 import io
 import ssl
 import threading

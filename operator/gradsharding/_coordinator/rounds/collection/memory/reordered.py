@@ -4,8 +4,6 @@ The safetensors library sorts each file's tensors by name. Sites that split one 
 different sizes therefore each have an order of their own.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
