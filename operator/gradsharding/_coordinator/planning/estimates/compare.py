@@ -9,6 +9,7 @@ point lies below that line, the knee is the cheapest option. The idea is from Sa
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from math import log
+from typing import Any
 
 from gradsharding._coordinator.planning.estimates.cost import Effort
 from gradsharding.errors import RoundFailed
@@ -30,7 +31,9 @@ class Estimate(Effort):
 def together(passes: Sequence[Estimate]) -> Estimate:
     """Sum the estimates of a round's sequential passes, keeping the sizing of the last."""
     summed = ("seconds", "billed_seconds", "calls", "gets", "puts", "usd_functions", "usd_store")
-    sums = {name: sum(getattr(estimate, name) for estimate in passes) for name in summed}
+    sums: dict[str, Any] = {
+        name: sum(getattr(estimate, name) for estimate in passes) for name in summed
+    }
     return replace(passes[-1], **sums)
 
 

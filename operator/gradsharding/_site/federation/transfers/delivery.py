@@ -158,7 +158,7 @@ class Delivery:
         is_rejected = rejection_of(pointer.round, self._access, self._participation) is not None
         has_notice = self._participation.sat_out_round == pointer.round
         defaults = {"replace": self._replaces or is_rejected or has_notice, "owns_key": True}
-        settings = defaults | options | {"check": check}
+        settings: dict[str, Any] = defaults | options | {"check": check}
         refused_md5 = ""
 
         def send(store: Access) -> Uploaded:
