@@ -255,22 +255,6 @@ def test_frozen_and_aliased_parameters_are_no_buffers(tmp_path):
     assert mark_of(model, tmp_path) == []
 
 
-def test_round_asks_about_unknown_frozen_parameters(start_series):
-    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    model.counts = nn.Parameter(torch.ones(4), requires_grad=False)
-    series = start_series(model, ["north"], 1, aggregation=DILOCO)
-    with Site(model, **series.arguments("north")) as site:
-        for _ in site.rounds():
-            model[0].weight.data.add_(0.1)
-            model.counts.fill_(0.05)
-            site.submit(num_examples=1)
-    series.wait()
-
-    (warning,) = series.results[0].warnings
-    assert warning.code == "BuffersUnmatched"
-    assert "any of 'counts'" in warning.message
-
-
 @pytest.mark.parametrize("others", [[], ["*.weight_mask"]], ids=["alone", "beside-buffers"])
 def test_frozen_statistics_of_a_codebook_are_marked(tmp_path, others):
     model = network("pruned") if others else nn.Linear(2, 2)

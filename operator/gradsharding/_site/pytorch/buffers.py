@@ -9,7 +9,7 @@ from gradsharding._site.pytorch.state import ALL, State
 from gradsharding._site.pytorch.tensors import Converted, dtype_of, identity
 from gradsharding.errors import UpdateError
 from gradsharding.formats.metadata.buffers import buffers_mark
-from gradsharding.formats.tensor_roles import statistics, unusual
+from gradsharding.formats.tensor_roles import unusual
 from gradsharding_reducer.task import has_state
 
 if TYPE_CHECKING:
@@ -45,6 +45,4 @@ def module_mark(state: State, tensors: Mapping[str, torch.Tensor | Converted]) -
     except UpdateError:  # without addresses, nothing can be said
         return {}
     found.update(filter(_CODEBOOK_STATISTIC.fullmatch, doubtful))
-    if doubtful and found <= statistics(floats):
-        return {}  # without a mark, a round asks about them
     return buffers_mark(found, floats)

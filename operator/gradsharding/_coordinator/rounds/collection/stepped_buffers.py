@@ -9,23 +9,18 @@ from gradsharding.errors import ModelWarning
 from gradsharding.errors.reason import WarningCode
 from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.buffers import exact_patterns, marked_buffers
-from gradsharding.formats.tensor_roles import spectral_vectors, statistics, unusual
+from gradsharding.formats.tensor_roles import spectral_vectors, statistics
 from gradsharding_reducer.task import has_state
 
-_STATEMENT = (
+_MESSAGE = (
     "{names} are buffers of the sites' model, but the round treats them as parameters. "
     "Unless they are constant, that can ruin the model: start again with aggregation.buffers or "
     "--buffers set to {patterns}"
 )
-_QUESTION = (
-    "are any of {names} buffers that training changes, such as statistics or masks? The server "
-    "optimizer treats them as parameters, which would ruin them. If so, start again with "
-    "aggregation.buffers or --buffers set to those among {patterns}. If not, do nothing"
-)
 
 
 def stepped_buffers(plan: Plan, marks: Sequence[str]) -> Iterator[ModelWarning]:
-    """Warn from the updates' ``marks``, or else from names.
+    """Warn from the updates' ``marks``, or else from the usual names of statistics.
 
     After the round that starts the state, only the usual names that ``buffers`` omits count.
     """
@@ -41,15 +36,13 @@ def stepped_buffers(plan: Plan, marks: Sequence[str]) -> Iterator[ModelWarning]:
     stepped = floats - layout.statistics - layout.quantized - spectral_vectors(floats)
     marked = marked_buffers(_agreed_mark(plan, marks), floats)
     if marked is not None and starts_state:
-        found, message = marked & stepped, _STATEMENT
-    elif plan.buffers is None:
-        found, message = unusual(floats) & stepped, _QUESTION
+        found = marked & stepped
     else:
-        found, message = statistics(floats) & stepped, _STATEMENT
+        found = statistics(floats) & stepped
     if found:
         names = [tensor.name for tensor in layout.tensors]
         patterns = listed(exact_patterns(found | layout.statistics, names), MAX_BUFFERS)
-        message = message.format(names=listed(sorted(found)), patterns=patterns)
+        message = _MESSAGE.format(names=listed(sorted(found)), patterns=patterns)
         yield ModelWarning(WarningCode.BUFFERS_UNMATCHED, message)
 
 

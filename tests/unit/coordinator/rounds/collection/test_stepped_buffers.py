@@ -45,11 +45,9 @@ def test_marks_give_the_patterns_but_no_roles(bucket, platform, padding):
     [(MARK, 0, {}), ("[]", 3, {}), ("[1]", 7, {}), (MARK, 7, NOISE)],
     ids=["unmarked", "minority", "malformed", "noise"],
 )
-def test_round_asks_without_a_usable_mark(bucket, mark, marked, aggregation):
+def test_round_does_not_guess_without_a_usable_mark(bucket, mark, marked, aggregation):
     fill(bucket, mark, marked)
-    message = advice(bucket, **aggregation)
-    assert "'fc.gain', 'norm._var'" in message
-    assert "?" in message
+    assert advice(bucket, **aggregation) == ""
 
 
 @pytest.mark.parametrize(

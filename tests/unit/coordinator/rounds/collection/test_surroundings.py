@@ -202,9 +202,7 @@ PATTERNS = ["*._u", "*._v", "*.running_var", "*.weight_u", "old.weight_v"]
 def test_spectral_norm_keeps_its_roles_and_gets_exact_patterns(bucket, platform):
     fill(bucket, spectral_layers(1))
     document = aggregate(bucket, platform, **changes("FedAdam") | TWO)
-    question, warning = warnings_in(document)
-    assert "'attention.pos_bias_u'" in question.message
-    assert "weight_u" not in question.message
+    (warning,) = warnings_in(document)
     assert warning.code == "SpectralNorm"
     assert warning.message.endswith(", ".join(map(repr, PATTERNS)))
     assert document["buffers"]["tensors"] == ["bn.running_var"]
