@@ -6,9 +6,9 @@ Other differences are warnings, because the round decides them by a vote among a
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from gradsharding._site.transport.connection.operations import read_range
+from gradsharding._site.transport.connection.operations import read, read_range
 from gradsharding.api.pointer import Validation
 from gradsharding.errors import ModelWarning, StoreError, UpdateError
 from gradsharding.errors.reason import WarningCode
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 def read_model_header(store: Access, model: Model) -> UpdateHeader | None:
     """Read the header of a pointer's model. Returns None if it is unreadable or was replaced."""
 
-    def read(length: int) -> bytes:
+    def front(length: int) -> bytes:
         response = read_range(store.other(model.bucket), model.key, 0, length, model.etag)
         if response.etag != model.etag:
             raise UpdateError("the model does not match the pointer")
@@ -44,12 +44,55 @@ def read_model_header(store: Access, model: Model) -> UpdateHeader | None:
     if not model.key.endswith(".safetensors") or not model.bytes:
         return None
     try:
-        first = read(min(FRONT_BYTES, model.bytes))
+        first = front(min(FRONT_BYTES, model.bytes))
         length = safetensors.header_length(first, model.bytes, MODEL_HEADER_LIMIT)
-        header = first[:length] if length <= len(first) else read(length)
+        header = first[:length] if length <= len(first) else front(length)
         return safetensors.parse(header, model.bytes)
     except StoreError, UpdateError:
         return None
+
+
+def check_config(
+    update: UpdateHeader, pointer: Pointer, model: UpdateHeader | None, store: Access
+) -> list[ModelWarning]:
+    """Compare an update's config with the model's, and return warnings. Raises UpdateError."""
+    if model is None:
+        return []
+    rules = pointer.validation or Validation()
+    selected = TensorPatterns(rules.include, rules.exclude).of(update.tensors)
+    try:
+        own = model_config.marked_meaning(without_local_labels(update.metadata, selected)) or {}
+        expected = _model_meaning(pointer, model, store) if own else {}
+    except StoreError, UpdateError:
+        return []
+    if rules.checks_model and (reason := model_config.misfit(own, expected)):
+        raise UpdateError(
+            f"round {pointer.round} would reject the update: {reason}, the value in the model's "
+            "config: train with that config"
+        )
+    if differs := model_config.difference(own, expected):
+        message = (
+            f"compared with the model of round {pointer.round}, {differs}. The round may reject "
+            "the update, or its output may not fit that config: train with the model's config"
+        )
+        return [ModelWarning(WarningCode.CONFIG_MISMATCH, message)]
+    return []
+
+
+def _model_meaning(pointer: Pointer, model: UpdateHeader, store: Access) -> dict[str, Any]:
+    """Read what the round reads: the header, and the config files that the pointer lists.
+
+    The files next to a later model are only copies, which a corrected config has outdated.
+    """
+    assert pointer.model is not None
+    folder = pointer.model.key[: pointer.model.key.rfind("/") + 1]
+    files = {
+        name: read(store.other(pointer.model.bucket), folder + name, model_config.MAX_CONFIG_BYTES)
+        for name in model_config.CONFIG_FILES
+        if name in pointer.config
+    }
+    marked = model_config.marked_meaning(model.metadata) or {}
+    return marked | model_config.meaning_with_order(files)
 
 
 def check_against_model(
@@ -137,18 +180,6 @@ def _warnings(
             f"compared with the model of round {pointer.round}, {differs}. The round may reject "
             "the update, or its output may not replace that model: save the same tensors as the "
             "model has",
-        )
-    metadata = without_local_labels(update.metadata, patterns.of(update.tensors))
-    try:
-        ours = model_config.marked_meaning(metadata) or {}
-        theirs = model_config.marked_meaning(model.metadata) or {}
-    except UpdateError:
-        return
-    if differs := model_config.difference(ours, theirs):
-        yield ModelWarning(
-            WarningCode.CONFIG_MISMATCH,
-            f"compared with the model of round {pointer.round}, {differs}. The round may reject "
-            "the update, or its output may not fit that config: train with the model's config",
         )
 
 

@@ -28,10 +28,12 @@ from gradsharding.api.series import parse_series
 from gradsharding.cli import main
 from gradsharding.client import AsyncFederation, Federation, UrlAccess, UrlSet, upload
 from gradsharding.errors import ModelWarning, ResourceError, UpdateError
+from gradsharding.formats.model_config import config_mark
 
 MODEL, KEY = "digits/0.safetensors", "digits/1/updates/a.safetensors"
 W, B = np.ones((2, 3), np.float32), np.ones(2, np.float32)
 DELTAS = {"gradsharding.content": "Deltas"}
+ADAPTER_CONFIG = "digits/adapter_config.json"
 HOUR = timedelta(hours=1)
 
 
@@ -102,6 +104,53 @@ def test_rejection_has_the_reason_of_the_round(
     assert keys_under(bucket, "digits/1/") == []
     bucket.put(KEY, file.read_bytes())
     assert str(raised.value).partition(": ")[2] in verdict(bucket, spec)
+
+
+def lora(alpha):
+    return json.dumps({"peft_type": "LORA", "lora_alpha": alpha}).encode()
+
+
+def start_with_config(bucket, marked, stored=None):
+    """Give the model a marked meaning, and optionally an adapter's config next to it."""
+    bucket.put(MODEL, safetensors.numpy.save({"w": W, "b": B}, config_mark(marked)))
+    parsed = series()
+    if stored is not None:
+        bucket.put(ADAPTER_CONFIG, stored)
+        parsed["spec"]["template"]["output"]["configFrom"] = "digits/"
+    parsed = parse_series(parsed)
+    spec = parsed.round(1, None)
+    write_pointer(bucket, parsed, SeriesState.COLLECTING, 1, None, 9.0, spec)
+    return spec, Federation(urls=urls(bucket, (POINTER, MODEL, KEY, ADAPTER_CONFIG)))
+
+
+@pytest.mark.parametrize(
+    ("marked", "stored"), [({"lora_alpha": 8}, None), ({}, lora(8)), ({"lora_alpha": 32}, lora(8))]
+)
+def test_other_config_is_refused_as_the_round_would(bucket, saved, marked, stored):
+    spec, federation = start_with_config(bucket, marked, stored)
+    file = saved({"w": W, "b": B}, config_mark({"lora_alpha": 32}))
+    with pytest.raises(UpdateError, match="'lora_alpha' is 32 instead of 8"):
+        federation.upload(file)
+    assert keys_under(bucket, "digits/1/") == []
+    bucket.put(KEY, file.read_bytes())
+    assert "'lora_alpha' is 32 instead of 8" in verdict(bucket, spec)
+
+
+def test_corrected_config_counts_at_once(bucket, saved):
+    spec, federation = start_with_config(bucket, {"lora_alpha": 8}, lora(8))
+    file = saved({"w": W, "b": B}, config_mark({"lora_alpha": 32}))
+    with pytest.raises(UpdateError):
+        federation.upload(file)
+    bucket.put(ADAPTER_CONFIG, lora(32))
+    assert (federation.upload(file).warnings, verdict(bucket, spec)) == ((), "")
+
+
+def test_other_head_only_warns(bucket, saved):
+    spec, federation = start_with_config(bucket, {"id2label": {"0": "cat", "1": "dog"}})
+    file = saved({"w": W, "b": B}, config_mark({"id2label": {"0": "good", "1": "bad"}}))
+    with pytest.warns(ModelWarning, match="id2label"):
+        federation.upload(file)
+    assert verdict(bucket, spec) == ""
 
 
 def test_float_dtypes_may_differ_from_the_base(bucket, saved):

@@ -5,7 +5,7 @@ comparison, each is read once, and only when there is an update.
 """
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
@@ -34,10 +34,13 @@ from gradsharding.formats import (
 from gradsharding.formats.differences import lacking, unrelated
 from gradsharding.formats.metadata.content import is_marked_deltas
 from gradsharding.formats.metadata.encoding import not_a_model
-from gradsharding.formats.model_config import CONFIG_FILES, difference, marked_meaning
-
-_HEAD_FIELDS = ("id2label", "label_names", "problem_type")
-"""They describe a head, which all sites may have replaced with one for their own task."""
+from gradsharding.formats.model_config import (
+    CONFIG_FILES,
+    HEAD_FIELDS,
+    difference,
+    marked_meaning,
+    misfit,
+)
 
 
 class ExpectedModel:
@@ -104,9 +107,7 @@ class ExpectedModel:
 
     def reject_other_config(self, updates: Sequence[Update]) -> list[Rejection]:
         """Reject the updates that the model's config would load wrongly, whatever their head."""
-        meaning = self._meaning if any(update.config for update in updates) else {}
-        fields = {name: value for name, value in meaning.items() if not name.endswith(_HEAD_FIELDS)}
-        return _contradicting(updates, fields)
+        return _contradicting(updates, lambda own: misfit(own, self._meaning))
 
     def reject_other_head(self, updates: Sequence[Update]) -> list[Rejection]:
         """Let the model's config decide on the head, if any update has kept that."""
@@ -115,9 +116,9 @@ class ExpectedModel:
             name: value
             for config in configs
             for name, value in json.loads(config).items()
-            if name.endswith(_HEAD_FIELDS) and self._meaning.get(name) == value
+            if name.endswith(HEAD_FIELDS) and self._meaning.get(name) == value
         }
-        return _contradicting(updates, kept)
+        return _contradicting(updates, lambda own: difference(own, kept))
 
     def warnings(self, layout: TensorLayout, updates: Sequence[Update]) -> Iterator[ModelWarning]:
         """Yield a warning if the accepted updates differ from the model, or from the config."""
@@ -230,9 +231,11 @@ class ExpectedModel:
         return meaning
 
 
-def _contradicting(updates: Sequence[Update], fields: Mapping[str, Any]) -> list[Rejection]:
+def _contradicting(
+    updates: Sequence[Update], compare: Callable[[dict[str, Any]], str | None]
+) -> list[Rejection]:
     configs = {update.config for update in updates if update.config}
-    differences = {config: difference(json.loads(config), fields) for config in configs}
+    differences = {config: compare(json.loads(config)) for config in configs}
     advice = (
         "the value in the model's config: train with that config, or have it corrected for the "
         "next round"

@@ -35,11 +35,9 @@ def stepped_buffers(plan: Plan, marks: Sequence[str]) -> Iterator[ModelWarning]:
     # The warning about spectral norm has its own patterns.
     stepped = floats - layout.statistics - layout.quantized - spectral_vectors(floats)
     marked = marked_buffers(_agreed_mark(plan, marks), floats)
-    if marked is not None and starts_state:
-        found = marked & stepped
-    else:
-        found = statistics(floats) & stepped
-    if found:
+    if marked is None or not starts_state:
+        marked = statistics(floats)
+    if found := marked & stepped:
         names = [tensor.name for tensor in layout.tensors]
         patterns = listed(exact_patterns(found | layout.statistics, names), MAX_BUFFERS)
         message = _MESSAGE.format(names=listed(sorted(found)), patterns=patterns)

@@ -15,7 +15,11 @@ from typing import TYPE_CHECKING, Any
 from gradsharding._shared.documents.sit_out import notice_for
 from gradsharding._shared.transfer_sizes import PART_BYTES
 from gradsharding._shared.update_key import update_key
-from gradsharding._site.federation.model_check import check_against_model, read_model_header
+from gradsharding._site.federation.model_check import (
+    check_against_model,
+    check_config,
+    read_model_header,
+)
 from gradsharding._site.federation.participation import UNREADABLE_ETAG, SentUpdate
 from gradsharding._site.federation.rejections import rejection_of
 from gradsharding._site.federation.same_start import has_other_model
@@ -141,16 +145,18 @@ class Delivery:
         count = options.get("num_examples")
 
         def check(header: UpdateHeader) -> list[ModelWarning]:
+            expected = model or self._model_header(pointer.model)
             found[:] = known_warnings
             found.extend(
                 check_against_model(
                     header,
                     pointer,
-                    model or self._model_header(pointer.model),
+                    expected,
                     num_examples=None if count is None else int(count),
                     has_names=not key.endswith(".npy"),
                 )
             )
+            found.extend(check_config(header, pointer, expected, self._access.store))
             if own_check is not None:
                 found.extend(own_check(header) or ())
             return found
