@@ -1,15 +1,11 @@
-"""Check that the inputs belong together, by their configs, samples of values and tokenizers.
-
-Tokenizers are compared by the ID of each token, which is its row in the embedding. Formatting, file
-layout and settings such as padding do not change what a row means.
-"""
+"""Check that the inputs belong together, by their configs, samples of values and tokenizers."""
 
 from __future__ import annotations
 
 import hashlib
 import math
 import re
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -23,6 +19,7 @@ from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.pooling import POOLING_CONFIG, pooling_of
 from gradsharding.formats.model_config import CONFIG_FILES
 from gradsharding.formats.tensor_roles import quantized
+from gradsharding.formats.vocabulary import TOKENIZER_FILES, Vocabulary, clashes, read_vocabulary
 from gradsharding_reducer.task import DELTAS, WEIGHTS
 
 if TYPE_CHECKING:
@@ -47,11 +44,6 @@ _MIN_DISTINCT_VALUES = 100
 
 _OPAQUE = re.compile(r".*\.(model|spm|tiktoken)")
 """Vocabularies that only their own library reads. They are compared byte by byte."""
-_READABLE = (
-    "tokenizer.json", "vocab.json", "vocab.txt", "added_tokens.json", "tokenizer_config.json",
-)  # fmt: skip
-_PLACEHOLDER = re.compile(r"[<\[].*(reserved|unused|extra|control|placeholder|dummy).*[>\]]", re.I)
-"""Spare tokens, which fine-tunes rename on purpose."""
 
 
 def check_related(
@@ -234,16 +226,9 @@ def _paired(model: StoredModel, expected: Mapping[str, Values]) -> Iterator[tupl
                 yield values, expected[tensor.name]
 
 
-class _Vocabulary(NamedTuple):
-    """Tokens by ID. Unless ``is_complete``, only the added tokens are known."""
-
-    tokens: dict[int, str]
-    is_complete: bool
-
-
 def is_tokenizer_file(name: str) -> bool:
     """Check whether ``_check_tokenizers`` reads a file of this name."""
-    return name in _READABLE or _OPAQUE.fullmatch(name) is not None
+    return name in TOKENIZER_FILES or _OPAQUE.fullmatch(name) is not None
 
 
 def _check_tokenizers(models: Sequence[StoredModel]) -> list[ModelWarning]:
@@ -259,41 +244,36 @@ def _check_tokenizers(models: Sequence[StoredModel]) -> list[ModelWarning]:
     first, *others = sorted(
         distinct.values(), key=lambda ranked: "tokenizer.json" not in ranked.files
     )
-    expected = _vocabulary(first)
+    expected = read_vocabulary(first.file)
     doubts = []
     for model in others:
-        if doubt := _compare(model, _vocabulary(model), first, expected):
+        if doubt := _compare(model, read_vocabulary(model.file), first, expected):
             doubts.append(
                 f"the tokenizer of {model.name} differs from that of {first.name}: {doubt}"
             )
         if not expected.tokens:
             first = model
-            expected = _vocabulary(model)
+            expected = read_vocabulary(model.file)
     advice = "If the models were trained with different tokenizers, their average is wrong"
     return [ModelWarning(WarningCode.UNRELATED_MODELS, f"{text}. {advice}") for text in doubts[:1]]
 
 
 def _compare(
-    model: StoredModel, found: _Vocabulary, first: StoredModel, expected: _Vocabulary
+    model: StoredModel, found: Vocabulary, first: StoredModel, expected: Vocabulary
 ) -> str | None:
     """Describe a difference that may be harmless. Raises UpdateError for one that is not."""
     # An adapter may have no embedding, and so no rows that a conflict would mix.
     rows = max((size for tensor in model.header.tensors for size in tensor.shape), default=0)
     doubt = None
-    for number in sorted(found.tokens.keys() & expected.tokens.keys()):
-        ours = found.tokens[number]
-        theirs = expected.tokens[number]
-        if ours == theirs:
-            continue
-        if number < rows and bool(_PLACEHOLDER.fullmatch(ours)) == bool(
-            _PLACEHOLDER.fullmatch(theirs)
-        ):
+    for clash in clashes(found.tokens, expected.tokens):
+        meaning = f"token {clash.number} is {quoted(clash.own)}"
+        if clash.number < rows and not clash.renames_placeholder:
             raise UpdateError(
-                f"{model.name}: token {number} is {quoted(ours)} in its tokenizer, but "
-                f"{quoted(theirs)} in that of {first.name}, so the average would mix the weights of "
-                "different tokens: train all models with the same tokenizer"
+                f"{model.name}: {meaning} in its tokenizer, but {quoted(clash.expected)} in that of "
+                f"{first.name}, so the average would mix the weights of different tokens: train all "
+                "models with the same tokenizer"
             )
-        doubt = doubt or f"token {number} is {quoted(ours)} instead of {quoted(theirs)}"
+        doubt = doubt or f"{meaning} instead of {quoted(clash.expected)}"
     if doubt:
         return doubt
     if found.is_complete and expected.is_complete:
@@ -313,45 +293,3 @@ def _compare(
 
 def _digests(model: StoredModel, names: Iterable[str]) -> dict[str, bytes]:
     return {name: hashlib.sha256(model.file(name)).digest() for name in names}
-
-
-def _vocabulary(model: StoredModel) -> _Vocabulary:
-    """Read the files of a fast or a slow tokenizer. What has an unknown structure is ignored."""
-    fast = model.document("tokenizer.json")
-    tokens = (
-        _by_id(_field(fast.get("model"), "vocab"))
-        or _by_id(model.document("vocab.json"))
-        or _by_id(_listed_tokens(model.file("vocab.txt")))
-    )
-    is_complete = bool(tokens)
-    tokens |= _by_id(model.document("added_tokens.json"))
-    decoder = model.document("tokenizer_config.json").get("added_tokens_decoder")
-    for key, entry in decoder.items() if isinstance(decoder, dict) else ():
-        if re.fullmatch("[0-9]{1,9}", key) and isinstance(_field(entry, "content"), str):
-            tokens[int(key)] = entry["content"]
-    added = fast.get("added_tokens")
-    for entry in added if isinstance(added, list) else ():
-        if isinstance(_field(entry, "id"), int) and isinstance(_field(entry, "content"), str):
-            tokens[entry["id"]] = entry["content"]
-    return _Vocabulary(tokens, is_complete)
-
-
-def _listed_tokens(body: bytes) -> list[str]:
-    """Read one token per line. A fairseq dictionary adds counts, and omits its first tokens."""
-    lines = [line.decode(errors="replace") for line in body.splitlines()]
-    if lines and all(re.fullmatch(".+ [0-9]+", line) for line in lines):
-        return ["<s>", "<pad>", "</s>", "<unk>", *(line.rpartition(" ")[0] for line in lines)]
-    return lines
-
-
-def _by_id(vocabulary: Any) -> dict[int, str]:
-    """Convert IDs by token, a list of tokens, or Unigram's list of tokens with their scores."""
-    if isinstance(vocabulary, dict):
-        return {number: token for token, number in vocabulary.items() if isinstance(number, int)}
-    entries = vocabulary if isinstance(vocabulary, list) else ()
-    tokens = (entry[0] if isinstance(entry, list) and entry else entry for entry in entries)
-    return {number: token for number, token in enumerate(tokens) if isinstance(token, str)}
-
-
-def _field(document: Any, name: str) -> Any:
-    return document.get(name) if isinstance(document, dict) else None
