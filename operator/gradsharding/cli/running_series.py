@@ -5,12 +5,15 @@ from collections.abc import Iterator
 
 from gradsharding._coordinator.planning.inputs.metrics import format_metrics
 from gradsharding._shared.abbreviation import format_rounds
+from gradsharding._tools.reports.left_out import describe_counts
 from gradsharding._tools.running.series import SeriesCallbacks
 from gradsharding._tools.session.results import RoundResult, SeriesResult
 from gradsharding.api.series import ONLY_SCORES, SeriesSpec
 from gradsharding.cli.ui.display import display
 from gradsharding.cli.ui.terminal import print_error, print_json, print_message, print_table
 from gradsharding.errors import ModelWarning
+from gradsharding.errors.reason.rejection_code import RejectionCode, rejection_code
+from gradsharding.formats.names import member_of
 
 _REMEMBERED_WARNINGS = 256
 
@@ -60,6 +63,8 @@ def _rows(series: SeriesSpec, result: SeriesResult) -> Iterator[tuple[str, str]]
         yield "discarded", format_rounds(result.discarded)
     if result.skipped:
         yield "skipped", ", ".join(map(str, result.skipped))
+    if counts := describe_counts(_left_out_members(series, result)):
+        yield "left out", f"in this run, the updates of {counts}"
     if result.key is not None:
         yield "last output", f"{result.bucket}/{result.key}"
     if result.metrics:
@@ -73,3 +78,18 @@ def _rows(series: SeriesSpec, result: SeriesResult) -> Iterator[tuple[str, str]]
     if series.pointer is not None:
         yield "pointer", f"{series.pointer.bucket}/{series.pointer.key}"
     yield "time", f"{result.seconds:.1f} s"
+
+
+def _left_out_members(series: SeriesSpec, result: SeriesResult) -> Iterator[str]:
+    """Yield a site's name for each successful round that rejected or excluded its update."""
+    no_faults = (RejectionCode.SAT_OUT, RejectionCode.NOT_A_MEMBER)
+    for attempt in result.rounds:
+        if not attempt.succeeded or attempt.round is None or attempt.round in result.discarded:
+            continue
+        names = set()
+        for key, reason in (*attempt.rejected.items(), *attempt.excluded.items()):
+            if rejection_code(reason) not in no_faults:
+                # A late update is under the prefix of an earlier round.
+                prefixes = (series.updates_location(n)[1] for n in range(attempt.round, 0, -1))
+                names.add(member_of(key, next(filter(key.startswith, prefixes), "")))
+        yield from names

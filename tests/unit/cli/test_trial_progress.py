@@ -8,12 +8,14 @@ import pytest
 from gradsharding._coordinator.rounds.participation import ABSENT, Participation
 from gradsharding._tools.reports.report import RoundSummary, SecureSummary, SeriesReport
 from gradsharding._tools.trials import stalls
+from gradsharding._tools.trials.folder import TrialFolder
 from gradsharding._tools.trials.job import NO_DEADLINE
 from gradsharding._tools.trials.sites.as_processes import ProcessSites
 from gradsharding._tools.watching.watcher import Snapshot
 from gradsharding.cli.live import showing_series
 from gradsharding.cli.reports.series_table import incomplete_rows
-from gradsharding.errors.reason.rejection_code import CHANGED_WHILE_READ
+from gradsharding.cli.simulating.ending import ending_rows
+from gradsharding.errors.reason.rejection_code import BY_VALUES, CHANGED_WHILE_READ
 
 
 def report_of(*rounds):
@@ -47,6 +49,25 @@ def test_update_that_is_being_replaced_does_not_end_a_trial():
     snapshot = Snapshot(report_of(), None, False, rejections=rejections)
     assert stalls.lasting_rejection(snapshot, "north") is None
     assert stalls.lasting_rejection(snapshot, "south") == "wrong shape"
+
+
+@pytest.mark.parametrize(("south", "stops"), [(ABSENT, False), (Participation("Waiting"), True)])
+def test_verdict_on_values_ends_a_trial_only_once_all_have_delivered(south, stops):
+    clients = {"north": Participation("Waiting"), "south": south}
+    report = report_of(RoundSummary(1, "Open", "", "", clients=clients))
+    snapshot = Snapshot(report, None, False, rejections={"north": f"{BY_VALUES}far larger"})
+    assert (stalls.lasting_rejection(snapshot, "north") is not None) == stops
+
+
+def test_ending_counts_the_rounds_without_each_sites_update(tmp_path):
+    outcomes = [("Rejected", "Used"), ("Excluded", "Rejected"), ("Used", "SatOut")]
+    rounds = [
+        RoundSummary(n, "Succeeded", "", "", clients={"a": Participation(a), "b": Participation(b)})
+        for n, (a, b) in enumerate(outcomes, 1)
+    ]
+    results = SimpleNamespace(report=report_of(*rounds), final_model="", best_model=None)
+    rows = dict(ending_rows(TrialFolder(tmp_path), results, True))
+    assert rows["left out"] == "the updates of a in 2 rounds; b in 1 round"
 
 
 @pytest.mark.parametrize(

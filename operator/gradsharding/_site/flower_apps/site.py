@@ -25,8 +25,9 @@ from gradsharding._site.flower_apps.state import CallState
 from gradsharding._site.joining.errors import SetupError, TrainerFailed
 from gradsharding._site.joining.events import Notice, Problem
 from gradsharding._site.joining.finished_update import FinishedUpdate
+from gradsharding._site.joining.functions import write_result
 from gradsharding._site.joining.trainer import NoUpdate, Scores, Task
-from gradsharding._site.joining.weights import Weights, write_weights
+from gradsharding._site.joining.weights import Weights, value_samples
 from gradsharding._site.model_files.filesystem import remove_path
 from gradsharding._site.model_files.mapped import load
 from gradsharding.api.pointer import Validation
@@ -77,7 +78,8 @@ class FlowerSite:
             raise TrainerFailed(f"the ClientApp's reply is invalid: {error}") from None
         omitted = {name: array for name, array in model.items() if name not in weights}
         _omitted_names(task, TRAIN, instructions).save("\n".join(omitted).encode())
-        write_weights(path, weights | omitted, weight)
+        returned = {name: array for name, array in model.items() if name in weights}
+        write_result(task, self._name, weights | omitted, weight, value_samples(returned))
         self._keep(task, reply, TRAIN, number)
         return FinishedUpdate(path, self._numbers(task, metrics, "update"))
 

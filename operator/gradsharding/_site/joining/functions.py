@@ -22,6 +22,7 @@ from gradsharding._site.joining.weights import (
     as_arrays,
     in_order,
     read_weights,
+    resembles_deltas,
     split_ties,
     value_samples,
     write_weights,
@@ -29,10 +30,11 @@ from gradsharding._site.joining.weights import (
 from gradsharding._site.model_files.filesystem import remove_path
 from gradsharding.errors import UpdateError
 from gradsharding.formats import quoted
+from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.metrics import validated
 from gradsharding.formats.metadata.num_examples import is_zero, split_num_examples
 from gradsharding.formats.selection import TensorPatterns
-from gradsharding_reducer.task import DELTAS, MAX_WEIGHT
+from gradsharding_reducer.task import DELTAS, MAX_WEIGHT, WEIGHTS
 
 _METRICS = 'a mapping such as {"loss": 0.31}'
 _UNSET_POSITION = (
@@ -183,7 +185,7 @@ class FunctionTrainer(_SiteFunction):
             return NoUpdate.NO_EXAMPLES
         weights = without_promotion(weights, dtypes)
         self._warn_of_ties(task, weights, samples)
-        write_weights(path, weights, num_examples, task.workspace.spare_for_update())
+        write_result(task, str(self), weights, num_examples, samples)
         return FinishedUpdate(path, _valid_metrics(metrics, "update", task))
 
     def _check_position(self) -> None:
@@ -240,6 +242,24 @@ class SiteScorer(FunctionScorer):
         # The open round would be the same for the last two models.
         number = evaluated_model(task.pointer.evaluation)
         return self._weights_for(task), self._site_for(task, "evaluate", number)
+
+
+def write_result(
+    task: Task, trainer: str, weights: Weights, num_examples: int, before: Weights
+) -> None:
+    """Write what a function or an app has returned. ``before`` has the model's ``value_samples``.
+
+    Neither can set the mark itself, and without it a round might take small weights for deltas.
+    """
+    workspace = task.workspace
+    if workspace.record_result(task.pointer) and resembles_deltas(weights, before):
+        message = (
+            f"{trainer} returned values that are far closer to zero than to the model it was given. "
+            "They count as weights. If they are differences, add the given weights to them"
+        )
+        task.on_event(Problem(message))
+    spare = workspace.spare_for_update()
+    write_weights(workspace.update, weights, num_examples, spare, {CONTENT: WEIGHTS})
 
 
 def _generator(seed: int | None, *identity: int | str) -> np.random.Generator:

@@ -6,7 +6,7 @@ import hashlib
 import json
 import os
 import shutil
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from typing import TYPE_CHECKING
 
@@ -47,6 +47,9 @@ _TRAINER = "trainer"
 
 _TRAINER_SERIES = ".gradsharding-trainer"
 """Names the instance of the series for which that subfolder was last used."""
+
+_TRAINED = ".gradsharding-trained"
+"""Names the instance of the series for which a function or an app last returned weights."""
 
 
 class Workspace:
@@ -184,6 +187,16 @@ class Workspace:
             with replacing(marker) as file:
                 file.write(instance)
         return folder
+
+    def record_result(self, pointer: Pointer) -> bool:
+        """Note that the trainer has returned weights. Returns whether they are the series' first."""
+        marker = self.folder / _TRAINED
+        instance = (pointer.instance or "").encode()
+        with suppress(OSError):  # at worst, a warning is repeated
+            if marker.exists() and marker.read_bytes() == instance:
+                return False
+            marker.write_bytes(instance)
+        return True
 
     def remove_models(self) -> None:
         """Delete the model and the update, which an idle site of a trial has no use for."""

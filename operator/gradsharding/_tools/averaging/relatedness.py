@@ -18,7 +18,8 @@ from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.pooling import POOLING_CONFIG, pooling_of
 from gradsharding.formats.model_config import CONFIG_FILES
-from gradsharding.formats.tensor_roles import quantized
+from gradsharding.formats.resemblance import resemblance
+from gradsharding.formats.tensor_roles import quantized, statistics
 from gradsharding.formats.vocabulary import TOKENIZER_FILES, Vocabulary, clashes, read_vocabulary
 from gradsharding_reducer.task import DELTAS, WEIGHTS
 
@@ -195,17 +196,14 @@ def _resembling(models: Sequence[StoredModel], base: StoredModel) -> Iterator[St
     """
     # Deltas hold the scales of quantized weights as plain values.
     plain = quantized(tensor[:3] for tensor in base.header.tensors)
-    expected = _samples(base, [name for name in base.tensors() if name not in plain])
+    skipped = statistics(base.tensors()).union(plain)
+    expected = _samples(base, [name for name in base.tensors() if name not in skipped])
     is_varied = sum(np.unique(sample).size for sample in expected.values()) >= _MIN_DISTINCT_VALUES
     for model in models:
         if not is_varied and model.files.keys().isdisjoint(CONFIG_FILES):
             continue
-        with np.errstate(all="ignore"):
-            is_near = [
-                np.linalg.norm(ours - theirs) < np.linalg.norm(theirs) / 2
-                for ours, theirs in _paired(model, expected)
-            ]
-        if 2 * sum(is_near) > len(is_near):
+        pairs = [(own.tolist(), start.tolist()) for own, start in _paired(model, expected)]
+        if resemblance(pairs) == WEIGHTS:
             yield model
 
 

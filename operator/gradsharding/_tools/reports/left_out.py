@@ -1,11 +1,11 @@
 """Name the sites that the successful rounds of a series lacked, and those rounds. No I/O."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from gradsharding._coordinator.rounds.participation import Participation
-from gradsharding._shared.abbreviation import abbreviate, and_more, format_rounds
+from gradsharding._shared.abbreviation import abbreviate, and_more, format_count, format_rounds
 from gradsharding._tools.reports.report import RoundSummary
 
 _NAMED_SITES = 5
@@ -46,6 +46,17 @@ def describe_sites(entries: Sequence[LeftOut]) -> str:
     ]
     omitted = sum(len(sites_by_rounds[numbers]) for numbers in groups[_NAMED_GROUPS:])
     return "; ".join(named) + and_more(omitted, "; and ")
+
+
+def describe_counts(sites: Iterable[str]) -> str:
+    """Count how often each site is listed, such as ``a in 3 rounds; b, c in 1 round``."""
+    sites_by_count: dict[int, list[str]] = defaultdict(list)
+    for site, count in Counter(sorted(sites)).most_common():
+        sites_by_count[count].append(site)
+    return "; ".join(
+        f"{', '.join(names)} in {format_count(count, 'round')}"
+        for count, names in sites_by_count.items()
+    )
 
 
 def exclusion_warning(rounds: Iterable[RoundSummary]) -> str | None:

@@ -47,9 +47,16 @@ def too_many_sat_out(report: SeriesReport, since: int) -> bool:
 
 
 def lasting_rejection(snapshot: Snapshot, name: str) -> str | None:
-    """Return why a site's update is rejected, unless it was only being replaced, as on resuming."""
+    """Return why a site's update is rejected, unless the round may still accept it."""
     cause = snapshot.rejections[name]
-    return None if rejection_code(cause) is RejectionCode.CHANGED_WHILE_READ else cause
+    code = rejection_code(cause)
+    if code is RejectionCode.CHANGED_WHILE_READ:
+        return None  # it was being replaced, as on resuming
+    if code is not RejectionCode.BY_VALUES:
+        return cause
+    # The rejections were read after the report, so they cover at least the updates in it.
+    statuses = {outcome.status for outcome in snapshot.report.latest.clients.values()}
+    return None if ABSENT.status in statuses else cause
 
 
 def blocking_site(snapshot: Snapshot) -> str | None:

@@ -17,6 +17,9 @@ CHANGED_WHILE_READ = "it changed or was deleted while it was being read"
 OUTVOTED = "it has the model's own tensors and needs no change, but most updates have others"
 SAT_OUT = "its site sat the round out"
 
+BY_VALUES = "its values are "
+"""Begins each verdict on an update's sampled values."""
+
 _REPLACE_FLAG = "--replace"
 REPLACE_ADVICE = (
     f"A corrected update under the same key counts until the deadline (upload {_REPLACE_FLAG})"
@@ -41,6 +44,8 @@ class RejectionCode(Enum):
     """The update fits the model, and lost the vote on the layout. The other sites are at fault."""
     SAT_OUT = auto()
     """The object is a site's notice that it sends no update. Nothing is at fault."""
+    BY_VALUES = auto()
+    """The update's sampled values stand out among those so far. Further updates may change that."""
     REPLACEABLE = auto()
     """A round's status says that the update is complete, and that its site should replace it."""
     OTHER = auto()
@@ -64,4 +69,6 @@ def rejection_code(text: str) -> RejectionCode:
         return RejectionCode.OUTVOTED
     if _REPLACE_FLAG in text:
         return RejectionCode.REPLACEABLE
+    if text.startswith(BY_VALUES):
+        return RejectionCode.BY_VALUES
     return _CODES.get(text, RejectionCode.OTHER)

@@ -84,6 +84,25 @@ def test_directory_of_an_earlier_series_is_moved_aside(series, earlier, later, i
     assert moved == (["1"] if is_moved else [])
 
 
+@pytest.mark.parametrize(("factors", "warnings"), [((0.01, 0.01), 1), ((1.1, 0.01), 0)])
+def test_small_weights_are_used_and_only_the_first_result_warns(tmp_path, factors, warnings):
+    events = []
+
+    def train(weights, site):
+        return weights | {"w": factors[site.round - 1] * weights["w"]}, 1
+
+    with MemoryStore() as store:
+        series = SteppedSeries(store.bucket("federation"), tmp_path, compression=None)
+        for _ in factors:
+            options = JoinOptions(FunctionTrainer(train, "a"))
+            with series.client() as federation:
+                train_round(federation, options, Workspace(tmp_path / "a", "s"), events.append)
+            series.close(others=0)
+        model = safetensors.numpy.load(series.bucket.get("2/model.safetensors"))
+    assert np.allclose(model["w"], np.prod(factors) * initial_tensors()["w"])
+    assert sum(isinstance(event, Problem) for event in events) == warnings
+
+
 def test_local_tensors_outlast_the_call(tmp_path):
     seen = []
 

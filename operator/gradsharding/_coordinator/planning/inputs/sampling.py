@@ -2,14 +2,12 @@
 
 import math
 
+from gradsharding.formats.resemblance import MIN_ELEMENTS
 from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.task import FLOATS
 
 SAMPLED_TENSORS = 4
 """Each takes one request per update, and one for the model."""
-
-_MIN_ELEMENTS = 256
-"""Smaller tensors are often statistics or coefficients, whose sizes may differ by any factor."""
 
 
 def samples_updates(method: AggregationMethod, *, is_clipped: bool, is_secure: bool) -> bool:
@@ -19,4 +17,4 @@ def samples_updates(method: AggregationMethod, *, is_clipped: bool, is_secure: b
 
 def is_large_float(dtype: str, shape: tuple[int, ...]) -> bool:
     """Check whether a tensor can be sampled, unless it is a buffer."""
-    return dtype in FLOATS and math.prod(shape) >= _MIN_ELEMENTS
+    return dtype in FLOATS and math.prod(shape) >= MIN_ELEMENTS

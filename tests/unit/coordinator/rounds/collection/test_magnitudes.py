@@ -13,6 +13,7 @@ from support.small_updates import aggregate, reasons, warned
 from gradsharding._coordinator.rounds.collection.base_model import read_base_inputs
 from gradsharding._coordinator.rounds.collection.collect import Collector
 from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding.errors.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.numpy import save_update
 
@@ -73,14 +74,15 @@ def test_diverged_site_does_not_reach_the_model(bucket, platform, dtype):
     ("updates", "changes", "expected"),
     [
         ([trained(1), normal(2, 50)], AFTER_MODEL, [1]),
-        ([trained(1), normal(2, 50), normal(3, 1e6)], AFTER_MODEL, [1, 2]),
+        ([trained(1), trained(2), normal(2, 50), normal(3, 1e6)], AFTER_MODEL, [2, 3]),
         ([trained(1), trained(2), 1000 * trained(3)], ON_BASE, [2]),
         ([step(1), step(2), normal(3, 50)], DELTAS_ON_BASE, [2]),
         ([trained(1), trained(2), normal(3, 50)], {}, [2]),
         ([trained(1), normal(2, 50)], {}, []),
         ([normal(1, 0.1), normal(2, 0.1), normal(3, 50)], {}, []),
-        ([trained(1), trained(2), normal(3, 5)], AFTER_MODEL, [2]),
-        ([step(1), step(2), normal(3, 5)], DELTAS_ON_BASE, [2]),
+        ([trained(1), 1e9 * trained(2)], {}, [1]),
+        ([trained(1), trained(2), 1e9 * trained(3)], {}, [2]),
+        ([abs(trained(1)), abs(trained(2)), 1e9 * abs(trained(3))], {}, []),
         ([trained(1), trained(2), normal(3, 5)], {}, []),
         ([trained(1), trained(2), 50 * trained(3)], AFTER_MODEL, []),
         ([MODEL + normal(1, 0.1), MODEL + normal(2, 0.1), normal(3, 5)], AFTER_MODEL, []),
@@ -101,6 +103,53 @@ def test_large_step_alone_rejects_nothing(bucket, model, odd):
     assert rejected(bucket, **DELTAS_ON_BASE) == []
 
 
+@pytest.mark.parametrize(("scale", "expected"), [(1e4, []), (1e6, [2])])
+def test_divergence_from_zeros_needs_a_million_times_the_others(bucket, scale, expected):
+    fill(bucket, [normal(1, 0.1), normal(2, 0.1), normal(3, scale)], model=np.zeros(SHAPE))
+    assert rejected(bucket, **AFTER_MODEL) == expected
+
+
+@pytest.mark.parametrize("idle", [1, 2])
+@pytest.mark.parametrize("training", [1, 2])
+@pytest.mark.parametrize("is_delta", [False, True])
+def test_sites_that_train_no_step_get_nobody_rejected(bucket, idle, training, is_delta):
+    model = normal(0, 0.01)
+    start = 0 * model if is_delta else model
+    fill(bucket, [start] * idle + [start + normal(1 + n, 2) for n in range(training)], model=model)
+    assert rejected(bucket, **(DELTAS_ON_BASE if is_delta else AFTER_MODEL)) == []
+
+
+def test_site_may_take_a_thousand_times_the_steps(bucket):
+    fill(bucket, [trained(1), trained(2), MODEL + 1000 * step(3)])
+    assert rejected(bucket, **AFTER_MODEL) == []
+
+
+def test_one_site_may_mark_its_small_gradients(bucket):
+    fill(bucket, [normal(1), normal(2)])
+    put(bucket, f"{PREFIX}2.safetensors", normal(3, 0.01), **{CONTENT: "Deltas"})
+    assert rejected(bucket) == []
+
+
+@pytest.mark.parametrize(("head", "expected"), [(2 * MODEL, []), (normal(5, 0.2), [0])])
+def test_shrunken_embedding_is_no_delta_if_the_head_has_grown(bucket, head, expected):
+    def body(embedding, head):
+        tensors = {"embedding": embedding.astype("f4"), "head": head.astype("f4")}
+        return safetensors.numpy.save(tensors, {"num_examples": "1"})
+
+    bucket.put(START, body(normal(9), MODEL))
+    bucket.put(f"{PREFIX}0.safetensors", body(normal(9, 0.01), head))
+    assert rejected(bucket, **AFTER_MODEL) == expected
+
+
+def test_every_verdict_is_recognized_by_its_text(bucket):
+    fill(bucket, [trained(1), trained(2), step(3), normal(4, 50)])
+    texts = [*reasons(collect(bucket, **AFTER_MODEL)).values()]
+    for number in (1, 2, 3):
+        put(bucket, f"{PREFIX}{number}.safetensors", step(number), **{CONTENT: "Deltas"})
+    texts += reasons(collect(bucket)).values()
+    assert [rejection_code(text) for text in set(texts)] == [RejectionCode.BY_VALUES] * 3
+
+
 def test_verdict_does_not_depend_on_order_of_arrival_or_restarts(bucket):
     updates = {"0": normal(1, 50), "1": step(2), "2": trained(3), "3": trained(4)}
     put(bucket, START, MODEL)
@@ -118,7 +167,7 @@ def test_verdict_does_not_depend_on_order_of_arrival_or_restarts(bucket):
 def test_reason_does_not_depend_on_other_sites_values(bucket):
     fill(bucket, [trained(1), normal(2, 1e4)])
     first = reasons(collect(bucket, **AFTER_MODEL))
-    fill(bucket, [7 * trained(5), normal(2, 1e4)])
+    fill(bucket, [1.5 * trained(5), normal(2, 1e4)])
     assert reasons(collect(bucket, **AFTER_MODEL)) == first != {}
 
 
@@ -179,9 +228,11 @@ def test_unmarked_other_content_is_rejected(bucket, changes, right, wrong, conte
 
 @pytest.mark.parametrize(
     ("unmarked", "marked", "expected"),
-    [([trained(1), trained(2)], 1, [2]), ([trained(1)], 2, [0]), ([step(1)], 2, [])],
+    [([trained(1), trained(2)], 1, []), ([trained(1)], 2, [0]), ([step(1)], 2, [])],
 )
-def test_without_a_model_marked_deltas_do_not_mix_with_weights(bucket, unmarked, marked, expected):
+def test_without_a_model_only_most_marks_reject_unmarked_weights(
+    bucket, unmarked, marked, expected
+):
     fill(bucket, unmarked)
     for number in range(len(unmarked), len(unmarked) + marked):
         put(bucket, f"{PREFIX}{number}.safetensors", step(number + 10), **{CONTENT: "Deltas"})
