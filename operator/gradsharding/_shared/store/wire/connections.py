@@ -387,8 +387,7 @@ def _rejected_by_proxy(origin: str, status: int, route: str) -> StoreRefused:
 
 def _read_into(response: urllib3.BaseHTTPResponse, into: PinnedRange) -> None:
     try:
-        while more := response.read(into.next_bytes, decode_content=False):
-            into.add(more)
+        while into.receive(lambda size: response.read(size, decode_content=False)):
             if not into.missing:
                 return
     except BaseException:

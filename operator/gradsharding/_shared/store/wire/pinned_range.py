@@ -1,9 +1,13 @@
 """A range of one version of an object, which several attempts may fill one after another."""
 
 from collections.abc import Callable, Mapping
+from io import BytesIO
 
 _CHUNK_BYTES = 8 << 20
 """The most that one connection holds in memory."""
+
+_READ_BYTES = 128 << 10
+"""The most that a break costs. A read that fails, as after a cut under TLS, returns no bytes."""
 
 _PROGRESS_BYTES = 1 << 20
 """An attempt that receives less before it breaks counts as a failure."""
@@ -52,6 +56,18 @@ class PinnedRange:
         received = self._missing_at_break - self.missing
         self._missing_at_break = self.missing
         return received >= _PROGRESS_BYTES
+
+    def receive(self, read: Callable[[int], bytes]) -> bool:
+        """Write the next bytes, even if a ``read`` among them fails. Return whether there were any."""
+        chunk = BytesIO()
+        try:
+            while wanted := min(self.next_bytes - chunk.tell(), _READ_BYTES):
+                if not chunk.write(read(wanted)):
+                    break
+        finally:
+            if chunk.tell():
+                self.add(chunk.getvalue())
+        return chunk.tell() > 0
 
     def add(self, data: bytes) -> None:
         """Write the next bytes."""

@@ -133,7 +133,7 @@ def test_site_resumes_a_silent_read_at_its_offset(has_tls):
 
     assert response.body == body[10 : 10 + (9 << 20)]
     first, second = first_offsets(server, "b/model")
-    kept = len(BODY) if has_tls and TLS_MAY_DISCARD else sent
+    kept = sent - (128 << 10) if has_tls and TLS_MAY_DISCARD else sent
     assert first == 10
     assert kept <= second - first <= sent
     assert LAGGED_REQUESTS.count > before
