@@ -56,3 +56,8 @@ def test_wrong_reference_is_explained(reference, code, named):
     Path("mine.py").write_text(code)
     with pytest.raises(SetupError, match=named):
         load_function(reference)
+
+
+def test_annotations_need_not_be_defined():
+    Path("mine.py").write_text("def train(weights: Weights, site: Site | None): return 3")
+    assert load_function("mine.py:train")({}, "north") == 3
