@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from types import FunctionType, ModuleType
 from typing import Any
 
+from gradsharding._shared.lazy_imports import resolved
 from gradsharding._tools.custom_methods.definitions import (
     NotWritable,
     code_objects,
@@ -117,7 +118,7 @@ def _value_of(name: str, function: FunctionType) -> object:
         if name in cells:
             return cells[name].cell_contents
         if name in function.__globals__:
-            return function.__globals__[name]
+            return resolved(function.__globals__[name])
         return vars(builtins)[name]
     except KeyError, ValueError:  # An empty cell raises ValueError.
         raise NotWritable("is not defined") from None

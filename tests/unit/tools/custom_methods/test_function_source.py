@@ -1,6 +1,7 @@
 """A function of a notebook, script or module becomes a file that computes the same."""
 
 import runpy
+import sys
 
 import numpy as np
 import pytest
@@ -168,3 +169,9 @@ def test_running_script_may_be_edited_between_its_trials(tmp_path):
     before = written(method)
     path.write_text("def method(d):\n    return d[0] -")
     assert written(method) == before
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="the syntax of Python 3.15")
+def test_lazy_import_is_written_as_an_import():
+    method = run_cells("lazy import numpy as np\ndef method(d):\n return np.median(d, 0)")
+    assert "\nimport numpy as np" in written(method)

@@ -13,6 +13,7 @@ from functools import cache, cached_property
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+from gradsharding._shared.lazy_imports import resolved
 from gradsharding._tools.trials.user_code.ownership import is_own
 
 CACHED_FUNCTION = type(cache(int))
@@ -46,7 +47,8 @@ class OwnModules:
 
     def state(self, module: ModuleType) -> Iterator[Assignment]:
         """Yield a module's globals, its classes' attributes, and its functions' code and defaults."""
-        for name, value in list(vars(module).items()):
+        for name, found in list(vars(module).items()):
+            value = resolved(found)
             if _is_special(name) or _is_made_by_import(name, value):
                 continue
             yield Assignment((name,), self._portable(value))

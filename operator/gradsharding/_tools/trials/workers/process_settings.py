@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from gradsharding._shared.lazy_imports import import_lazily
+
 _TORCH_DEFAULTS = {
     "default_dtype": "torch.float32",
     "default_device": "cpu",
@@ -24,7 +26,7 @@ _TORCH_DEFAULTS = {
     "backends.mkldnn.deterministic": "False",
     "backends.cuda.matmul.allow_fp16_reduced_precision_reduction": "True",
     "backends.cuda.matmul.allow_bf16_reduced_precision_reduction": "True",
-    # Since PyTorch 2.9. The older settings above also write these, so these come last.
+    # The older settings above also write these, so these come last.
     "backends.fp32_precision": "none",
     "backends.cuda.matmul.fp32_precision": "none",
     "backends.cudnn.conv.fp32_precision": "tf32",
@@ -39,6 +41,8 @@ class ProcessSettings:
     """The values are plain, so that loading them imports no library. None is for an unused one."""
 
     start_method: str | None
+    lazy_submodules: list[str]
+    """After ``lazy import a.b``, Python imports ``a.b`` when that attribute is first read."""
     numpy_errors: Any
     torch: dict[str, str]
     jax_x64: bool | None
@@ -48,7 +52,8 @@ class ProcessSettings:
     def read(cls) -> ProcessSettings:
         """Return those of this process."""
         start_method = multiprocessing.get_start_method(allow_none=True)
-        return cls(start_method, np.geterr(), _read_torch(), _read_jax(), _read_keras())
+        lazy = [name for name in tuple(getattr(sys, "lazy_modules", ())) if "." in name]
+        return cls(start_method, lazy, np.geterr(), _read_torch(), _read_jax(), _read_keras())
 
     def apply_dtypes(self) -> None:
         """Apply those that decide how arrays and layers are rebuilt, such as JAX's float64 ones."""
@@ -66,6 +71,8 @@ class ProcessSettings:
         """Make them those of this process."""
         if self.start_method is not None:
             multiprocessing.set_start_method(self.start_method, force=True)
+        for name in self.lazy_submodules:
+            import_lazily(name)
         np.seterr(**self.numpy_errors)
         self.apply_dtypes()
         # Importing PyTorch takes seconds, and the functions may not need it.
@@ -98,7 +105,7 @@ def _read_torch() -> dict[str, str]:
 
 
 def _read_torch_setting(name: str) -> str | None:
-    """Return None if PyTorch is absent or too old, or if a newer setting has replaced this one."""
+    """Return None if PyTorch is absent, or if a newer setting has replaced this one."""
     torch: Any = sys.modules.get("torch")
     with suppress(AttributeError, RuntimeError), warnings.catch_warnings(action="ignore"):
         if "." in name:

@@ -1,0 +1,134 @@
+"""Scripts that use child processes, annotations and lazy imports give the right model."""
+
+import subprocess
+import sys
+from textwrap import dedent
+
+import pytest
+
+from gradsharding.client import load
+
+pytestmark = pytest.mark.server
+
+MAIN = """
+if __name__ == "__main__":
+    import numpy
+    from gradsharding.trials import simulate
+
+    initial = {{"w": numpy.zeros(1)}}
+    trial = simulate(initial, train=train, sites=2, rounds=1, workers={workers}, directory="trial")
+    print(trial.model)
+"""
+
+CHILD = """
+import multiprocessing, os
+
+def step():
+    site = os.environ["GRADSHARDING_SITE"]
+    print("child of", site, flush=True)
+    return 10 * hasattr(os, "is_inherited") + (1 if site == "site-0" else 2)
+
+def train(weights, site):
+    os.is_inherited = True  # only by a forked child
+    context = multiprocessing
+    {choice}
+    with context.Pool(1) as pool:
+        return {{"w": weights["w"] + pool.apply(step)}}, 1
+"""
+
+ANNOTATED = """
+import xml
+from annotationlib import Format, get_annotations
+from dataclasses import dataclass, fields
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    import xml.checked_only
+    from checked_only import Weights
+
+class Settings:
+    rate: float = 0.5
+
+@dataclass
+class Batch:
+    weights: Weights
+    size: int = 3
+
+class Pair(NamedTuple):
+    weights: Weights
+    count: int
+
+def train(weights: Weights, site: xml.checked_only.Site) -> Weights:
+    assert get_annotations(Settings) == {"rate": float}
+    assert get_annotations(Batch, format=Format.STRING) == {"weights": "Weights", "size": "int"}
+    assert [field.name for field in fields(Batch)] == ["weights", "size"]
+    return Pair({"w": weights["w"] + Settings.rate * Batch(weights).size}, 1)
+"""
+
+LAZY = """
+lazy import helpers, optional_and_missing
+lazy import xml.dom.minidom
+lazy import xml.sax.saxutils
+lazy from fractions import Fraction
+import options
+
+options.STEP = 3
+
+def train(weights, site):
+    try:
+        optional_and_missing.log()
+    except ImportError:
+        pass
+    assert xml.dom.minidom.parseString(f"<a>{xml.sax.saxutils.escape('<')}</a>")
+    assert helpers.environ["GRADSHARDING_SITE"] == site.name
+    return {"w": weights["w"] + float(Fraction(helpers.step(), 2))}, 1
+"""
+
+LAZY_HELPERS = """
+lazy import options, optional_and_missing
+lazy from os import environ
+
+def step():
+    return options.STEP
+"""
+
+
+def model_of(script, folder, workers=1):
+    (folder / "script.py").write_text(dedent(script) + MAIN.format(workers=workers))
+    command = [sys.executable, "script.py"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "warning" not in done.stderr.lower()
+    return load(folder / done.stdout.splitlines()[-1])["w"].item()
+
+
+@pytest.mark.parametrize(
+    ("choice", "workers", "expected"),
+    [
+        pytest.param("", 1, 1.5, id="default"),
+        pytest.param("context = context.get_context('forkserver')", 0, 1.5, id="forkserver"),
+        pytest.param(
+            "context.get_start_method(allow_none=True) or context.set_start_method('fork')",
+            1,
+            11.5,
+            id="fork",
+        ),
+    ],
+)
+def test_each_child_belongs_to_its_own_site(tmp_path, choice, workers, expected):
+    assert model_of(CHILD.format(choice=choice), tmp_path, workers) == expected
+    for site in ("site-0", "site-1") if workers else ():
+        (log,) = tmp_path.rglob(f"{site}.log")
+        lines = log.read_text().splitlines()
+        assert [line for line in lines if line.startswith("child of")] == [f"child of {site}"]
+
+
+def test_annotations_arrive_and_need_not_be_defined(tmp_path):
+    assert model_of(ANNOTATED, tmp_path) == 1.5
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="the syntax of Python 3.15")
+def test_lazy_imports_work_in_the_script_and_its_modules(tmp_path):
+    (tmp_path / "helpers.py").write_text(LAZY_HELPERS)
+    (tmp_path / "options.py").write_text("STEP = 1")
+    assert model_of(LAZY, tmp_path) == 1.5
