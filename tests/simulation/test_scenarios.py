@@ -103,6 +103,24 @@ def test_going_back_continues_with_the_earlier_model_and_state(start):
     assert world.ledger.counted == [1, 4]
 
 
+def test_retention_spares_the_latest_unscored_models_and_not_the_oldest(start):
+    world = start(
+        rounds=4,
+        members=members("a", "e"),
+        evaluation={"deadlineSeconds": 30},
+        best={"metric": "loss", "mode": "Min"},
+        retention={"rounds": 2},
+    )
+    world.sites["e"].stop()
+    assert world.settle() is Reason.FINISHED
+    world.start_site("e")
+    world.edit(rounds=5)
+    assert world.settle() is Reason.FINISHED
+    scored = [number for number in range(1, 6) if world.ledger.evaluations(number)["sites"]]
+    assert scored == [5]
+    assert list(filter(world.ledger.has_model, range(1, 6))) == [2, 3, 4, 5]
+
+
 def test_patience_finishes_early_until_it_is_raised(start):
     world = start(rounds=4, best={"metric": "loss", "mode": "Min", "patience": 1})
     world.losses[1] = 1

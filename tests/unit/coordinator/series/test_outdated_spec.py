@@ -17,9 +17,9 @@ def noisy(multiplier):
     return CLIPPED | {"noise": {"multiplier": multiplier, "secretName": "noise"}}
 
 
-def with_aggregation(aggregation):
+def with_aggregation(aggregation, **changes):
     template = series().template | {"aggregation": aggregation}
-    return series(template=template, initialModel={"key": model_key(0)})
+    return series(template=template, initialModel={"key": model_key(0)}, **changes)
 
 
 @pytest.mark.parametrize(
@@ -52,4 +52,17 @@ def test_noise_can_be_corrected_until_the_first_update_arrives(corrected):
         world.bucket.put("1/updates/north.safetensors", b"update")
         with pytest.raises(SeriesBlocked, match=r"at least 6\.0") as caught:
             world.open(world.session(with_aggregation(corrected)))
+        assert caught.value.reason is Reason.INVALID_SPEC
+
+
+def test_noise_cannot_be_lowered_by_discarding_the_round_that_had_it():
+    with MemoryStore() as store:
+        world = World(store)
+        first = world.session(with_aggregation({}))
+        world.open(first)
+        world.commit(first)
+        world.open(world.session(with_aggregation(noisy(6))))
+        world.bucket.put("2/updates/north.safetensors", b"update")
+        with pytest.raises(SeriesBlocked, match=r"round 2 .* at least 6\.0") as caught:
+            world.open(world.session(with_aggregation(noisy(0.6), discardedRounds=[2])))
         assert caught.value.reason is Reason.INVALID_SPEC
