@@ -28,7 +28,7 @@ jobs:
       - uses: docker://rhysd/actionlint:1.7.12
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"  # the oldest version, so that mypy rejects newer APIs
+          python-version-file: .python-version
       - run: make lint
       - run: make docs
 
@@ -38,7 +38,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v7
         with:
@@ -49,7 +49,7 @@ jobs:
           python-version: ${{ matrix.python }}
       - name: Install the proxy and the data set
         run: sudo apt-get update -qq && sudo apt-get install -y -qq tinyproxy-bin dataset-fashion-mnist
-      - run: make test integration
+      - run: make test integration PYTHON=python${{ matrix.python }}
 
   training:
     runs-on: ubuntu-24.04
@@ -60,7 +60,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install the data set
         run: sudo apt-get update -qq && sudo apt-get install -y -qq dataset-fashion-mnist
       - run: make torch training
@@ -76,7 +76,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make install-test
 
   kernels:
@@ -88,7 +88,9 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
+      - name: Select a compiler with C23, which the runner's default lacks
+        run: sudo ln -s /usr/bin/gcc-14 /usr/local/bin/cc
       - run: make kernels-sanitize
 
   package:
@@ -100,7 +102,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make .venv/ready
       - name: Make the links of the package description absolute
         run: >-
@@ -124,7 +126,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [windows-2025, macos-15]
-        python: ["3.11", "3.15"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v7
         with:
@@ -154,7 +156,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/download-artifact@v8
         with:
           name: dist
@@ -177,7 +179,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: azure/setup-helm@v5
         with:
           version: v3.22.1
@@ -195,7 +197,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: azure/setup-helm@v5
         with:
           version: v3.22.1

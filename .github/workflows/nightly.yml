@@ -43,7 +43,7 @@ jobs:
           fetch-depth: 0  # the upgrade test exports the last release
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: azure/setup-helm@v5
         with:
           version: v3.22.1
@@ -68,11 +68,11 @@ jobs:
 
   ceph:
     runs-on: ubuntu-24.04
-    container: debian:12  # the runner's own packages are another version of Ceph
+    container: python:3.14-slim-bookworm  # Debian 12, because the runner's own packages are another version of Ceph
     timeout-minutes: 30
     steps:
       - name: Install the tools
-        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates make python3-venv
+        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates make
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
@@ -81,12 +81,12 @@ jobs:
   gateways:
     runs-on: ubuntu-24.04
     container:
-      image: debian:12
+      image: python:3.14-slim-bookworm
       options: --privileged  # the tests create network namespaces
     timeout-minutes: 45
     steps:
       - name: Install the tools
-        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates iproute2 make openssl procps python3-venv
+        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates iproute2 make openssl procps
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
@@ -99,12 +99,12 @@ jobs:
   windows:
     runs-on: ubuntu-24.04
     container:
-      image: debian:12
+      image: python:3.14-slim-bookworm
       options: --privileged  # the tests create a network namespace and a FUSE mount
     timeout-minutes: 45
     steps:
       - name: Install the tools
-        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates make python3-venv
+        run: apt-get update && apt-get install -y --no-install-recommends ca-certificates make
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
@@ -123,7 +123,7 @@ jobs:
           fetch-depth: 0  # some tests export an earlier release
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install the proxy and the data set
         run: sudo apt-get update -qq && sudo apt-get install -y -qq tinyproxy-bin dataset-fashion-mnist
       - run: make demo soak
@@ -139,7 +139,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make fuzz ARGS="--jobs 2 --seed $GITHUB_RUN_NUMBER"
       - uses: actions/upload-artifact@v7
         if: failure()
@@ -157,7 +157,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install the proxy and AWS's Lambda emulator
         run: |
           sudo apt-get update -qq && sudo apt-get install -y -qq tinyproxy-bin

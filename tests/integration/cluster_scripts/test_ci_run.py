@@ -14,13 +14,14 @@ DEFAULT_COMMANDS = HERE / "ci_commands.txt"
 FULL_COMMANDS = HERE / "ci_commands_full.txt"
 REAL = ("bash", "dirname", "mktemp", "rm", "touch", "mkdir", "ln", "cat", "tee", "grep", "tail")
 SILENT = ("sed", "tar")  # they run beside another command, so their order would vary
-STUBBED = ("make", "apt-get", "dpkg-deb", "micromamba", "git", "env", "renice", "python3")
+STUBBED = ("make", "apt-get", "dpkg-deb", "micromamba", "git", "env", "renice")
+PYTHONS = ("python3.14", "python3.15")
 STUBBED_IN_CHECKOUT = (
     *(f".venv/bin/{name}" for name in ("python", "pip", "uv", "pytest", "gradsharding")),
     ".venv-torch/bin/python",
     "../shared/cluster/cluster",
 )
-ENVIRONMENTS = ("docs", "demo", "flower", "flower-oldest", "jax", "nvflare", "tracking")
+ENVIRONMENTS = ("next", "docs", "demo", "flower", "flower-oldest", "jax", "nvflare", "tracking")
 SETUP = ["tools", "environment", "kernels"]
 # Bash reads this before the script. It lets each background job end before the script continues,
 # so that the log has one order, and logs where the script starts a job and where it waits for it.
@@ -45,11 +46,12 @@ class Checkout:
         self.root = folder / "checkout"
         self.cluster_tool = folder / "shared/cluster/cluster"
         shutil.copytree(ROOT / ".ci", self.root / ".ci")
+        shutil.copy(ROOT / ".python-version", self.root)
         for name in REAL:
             self._link(folder / "bin" / name, shutil.which(name))
         for name in SILENT:
             self._link(folder / "bin" / name, shutil.which("true"))
-        for name in STUBBED:
+        for name in STUBBED + PYTHONS:
             self._link(folder / "bin" / name, HERE / "ci_stub.sh")
         for path in STUBBED_IN_CHECKOUT:
             self._link(self.root / path, HERE / "ci_stub.sh")
@@ -66,7 +68,6 @@ class Checkout:
         (self.folder / "calls").write_text("")
         environment = {
             "PATH": str(self.folder / "bin"),
-            "PYTHON": "python3",
             "CLUSTER_HOME": "/built",
             "TMPDIR": str(self.folder),
             "STUB_STATE": str(self.folder),

@@ -157,10 +157,10 @@ def test_image_tags_follow_content(machine, run, checkout, changed, rebuilt):
 
 def test_base_image_rebuilds_both_images(machine, run):
     run("build_images")
-    run("build_images", BASE_IMAGE="mirror.example/python:3.12")
+    run("build_images", BASE_IMAGE="mirror.example/python:3.14")
     builds = machine.arguments("docker", "build ")
     assert len(builds) == 2
-    assert all("--build-arg BASE_IMAGE=mirror.example/python:3.12 " in build for build in builds)
+    assert all("--build-arg BASE_IMAGE=mirror.example/python:3.14 " in build for build in builds)
 
 
 @pytest.mark.parametrize("in_docker", [True, False])
