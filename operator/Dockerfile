@@ -1,8 +1,7 @@
 # syntax=docker/dockerfile:1
 # Operator and CLI image. Build from the repository root: docker build -f operator/Dockerfile .
-# The end-to-end tests also use Debian 12's Python 3.11.
-ARG PYTHON=3.11-slim-bookworm
-# Any image with Python 3.11 or newer as `python`, pip and a shell, that runs as root.
+ARG PYTHON=3.14-slim-trixie
+# Any image with Python 3.14 or newer as `python`, pip and a shell, that runs as root.
 ARG BASE_IMAGE=python:${PYTHON}
 
 # Cross-compile on the build machine, which is faster than emulation. The loader selects a library at run time.

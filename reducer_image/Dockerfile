@@ -2,8 +2,8 @@
 # The reducer image: Python, numpy, cryptography and the reducer with its kernels. Build from the repository root:
 #   docker build -f reducer_image/Dockerfile --target knative .
 #   docker build -f reducer_image/Dockerfile --target aws-lambda --provenance=false .
-ARG PYTHON=3.11-slim-bookworm
-# Any image with Python 3.11 or newer as `python`, pip and a shell, that runs as root.
+ARG PYTHON=3.14-slim-trixie
+# Any image with Python 3.14 or newer as `python`, pip and a shell, that runs as root.
 ARG BASE_IMAGE=python:${PYTHON}
 ARG LAMBDA_PYTHON=3.14
 

@@ -22,6 +22,29 @@ def applicable(lines, **environment):
     ]
 
 
+def locked_versions(name, **environment):
+    lock = (ROOT / f"requirements/{name}.lock").read_text()
+    pins = re.findall(r"(?m)^(\w.*) \\$", lock)
+    return {pin.name: pin.specifier for pin in applicable(pins, **environment)}
+
+
+@pytest.mark.parametrize("image", ["operator", "reducer"])
+@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
+def test_images_have_the_versions_that_we_test(image, machine):
+    """Unless it is constrained, uv gives every platform the older cryptography of Intel Macs."""
+    tested = locked_versions("dev", platform_machine=machine)
+    shipped = locked_versions(image, platform_machine=machine)
+    assert shipped == {name: tested[name] for name in shipped}
+    on_intel_macs = locked_versions("dev", sys_platform="darwin", platform_machine="x86_64")
+    assert shipped["cryptography"] != on_intel_macs["cryptography"]
+
+
+@pytest.mark.parametrize("folder", ["operator", "reducer_image"])
+def test_images_have_the_python_that_we_test(folder):
+    version = (ROOT / ".python-version").read_text().strip()
+    assert f"ARG PYTHON={version}-" in (ROOT / folder / "Dockerfile").read_text()
+
+
 @pytest.mark.parametrize("framework", ["flower", "nvflare"])
 def test_base_install_is_compatible_with_framework_pins(framework):
     """The frameworks pin many dependencies, and pip cannot install conflicting versions."""
@@ -62,9 +85,7 @@ def test_all_includes_the_accountant_where_it_has_wheels(python, is_included):
 @pytest.mark.parametrize(("python", "is_included"), [("3.14.0", True), ("3.15.0", False)])
 def test_dev_includes_the_accountant_where_it_has_wheels(python, is_included):
     assert not any("privacy" in needs.extras for needs in applicable(EXTRAS["dev"]))
-    lock = (ROOT / "requirements/dev.lock").read_text()
-    pins = re.findall(r"(?m)^(\w.*) \\$", lock)
-    names = {pin.name for pin in applicable(pins, python_full_version=python)}
+    names = locked_versions("dev", python_full_version=python)
     assert ("dp-accounting" in names) == is_included
     assert ("dm-tree" in names) == is_included
 
