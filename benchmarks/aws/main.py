@@ -42,7 +42,13 @@ from harness.functions import FunctionError
 from harness.results import DIRECTORY
 from harness.updates import Workload, read_flat
 
-from gradsharding._coordinator.platforms.aws_lambda.package import PYTHONS, Package, Target, build
+from gradsharding._coordinator.platforms.aws_lambda.package import (
+    DEFAULT_PYTHON,
+    PYTHONS,
+    Package,
+    Target,
+    build,
+)
 from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, function_usd
 from gradsharding.errors import DeployFailed
 
@@ -256,8 +262,8 @@ def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
     add(
         "--python",
         choices=PYTHONS,
-        default=PYTHONS[-1],
-        help=f"Python runtime (default: {PYTHONS[-1]})",
+        default=DEFAULT_PYTHON,
+        help=f"Python runtime (default: {DEFAULT_PYTHON})",
     )
     add(
         "--from-memory",

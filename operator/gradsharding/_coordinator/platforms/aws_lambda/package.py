@@ -41,11 +41,11 @@ if TYPE_CHECKING:
 
 HANDLER = "gradsharding_reducer.entrypoints.aws_lambda.handler"
 
-PYTHONS = ("3.12", "3.13", "3.14")
-"""The Lambda runtimes on Amazon Linux 2023. Older ones have glibc 2.26, but numpy needs 2.27.
+DEFAULT_PYTHON = "3.14"
+"""The version of the reducer's image too."""
 
-The last is the default: the newest that awslambdaric, AWS's runtime client, is released for.
-"""
+PYTHONS = (DEFAULT_PYTHON, "3.15")
+"""The Lambda runtimes that can run the reducer."""
 
 ARCHITECTURES = {"x86_64": "x86_64", "arm64": "aarch64"}
 """Maps Lambda's architecture names to those in wheel tags."""
@@ -81,7 +81,7 @@ _IDENTIFY = "import sys; print(sys.implementation.cache_tag, sys.version_info.re
 class Target:
     """The package's Python version, such as ``3.14``, and Lambda architecture name."""
 
-    python: str = PYTHONS[-1]
+    python: str = DEFAULT_PYTHON
     arch: str = "x86_64"
 
     @property
@@ -95,11 +95,11 @@ def target_of(
 ) -> Target:
     """Select the requested target, defaulting to that of the existing function's configuration.
 
-    An unsupported existing runtime is replaced by the newest.
+    An unsupported existing runtime, which could not parse the code, is replaced by the default.
     """
     existing = current or {}
     runtime = str(existing.get("Runtime", "")).removeprefix("python")
-    default_python = runtime if runtime in PYTHONS else PYTHONS[-1]
+    default_python = runtime if runtime in PYTHONS else DEFAULT_PYTHON
     return Target(
         python or default_python, arch or (existing.get("Architectures") or ["x86_64"])[0]
     )

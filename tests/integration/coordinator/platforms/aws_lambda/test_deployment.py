@@ -322,6 +322,16 @@ def test_remove_is_idempotent(functions, deployed):
     assert functions.find(NAME) is None
 
 
+@pytest.mark.parametrize("runtime", ["python3.12", "python3.13"])
+def test_deploy_moves_function_off_old_runtime(aws, deployed, tmp_path, capsys, runtime):
+    aws.update_function_configuration(FunctionName=NAME, Runtime=runtime)
+    wiring = Wiring(build=lambda directory, target, methods: package(tmp_path, target=target))
+    assert main(["lambda", "deploy", "--function", NAME, "--json"], wiring) == 0
+    changes = json.loads(capsys.readouterr().out)["changes"]
+    assert changes == [{"setting": "runtime", "before": runtime, "after": "python3.14"}]
+    assert configuration(aws)["Runtime"] == "python3.14"
+
+
 def test_commands_report_changes(aws, role, tmp_path, capsys):
     wiring = Wiring(build=lambda directory, target, methods: package(tmp_path, target=target))
 
@@ -333,7 +343,7 @@ def test_commands_report_changes(aws, role, tmp_path, capsys):
     status, document = run("deploy", "--role", role, "--allow-origin", ORIGIN, "--arch", "arm64")
     assert (status, document["reason"], document["changes"]) == (0, "Created", [])
     assert run("deploy")[1]["reason"] == "Unchanged"  # arm64 stays, too
-    assert run("deploy", "--python", "3.12")[1]["changes"][0]["after"] == "python3.12"
+    assert run("deploy", "--python", "3.15")[1]["changes"][0]["after"] == "python3.15"
     assert run("deploy")[1]["reason"] == "Unchanged", "what is not given stays"
     status, document = run("deploy", "--timeout", "60")
     assert document["changes"] == [{"setting": "timeout s", "before": "900", "after": "60"}]
