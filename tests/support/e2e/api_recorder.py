@@ -1,17 +1,15 @@
 """A proxy for the API server that records requests as RBAC permissions."""
 
-import base64
 import http.client
 import json
 import re
-import ssl
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler
 from urllib.parse import parse_qs, urlsplit
 
-from support.cluster import kubectl
+from support.e2e.api_server import api_server
 from support.servers import HttpServer, hang_up
 
 PATH = re.compile(
@@ -99,13 +97,8 @@ class ApiRecorder:
     """Serve plain HTTP on loopback; clients supply their own token."""
 
     def __init__(self):
-        config = json.loads(
-            kubectl("config", "view", "--raw", "--minify", "--flatten", "-o", "json").stdout
-        )
-        cluster = config["clusters"][0]["cluster"]
-        authority = base64.b64decode(cluster["certificate-authority-data"]).decode()
-        self.tls = ssl.create_default_context(cadata=authority)
-        self.address = urlsplit(cluster["server"]).netloc
+        url, self.tls = api_server()
+        self.address = url.netloc
         self.calls = set()
         self.upstream_sockets = []
         self._server = _Server(("127.0.0.1", 0), _Handler)

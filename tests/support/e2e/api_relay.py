@@ -12,14 +12,11 @@ their own token. For an operator process::
 """
 
 import asyncio
-import base64
 import json
-import ssl
 import threading
 from contextlib import suppress
-from urllib.parse import urlsplit
 
-from support.cluster import kubectl
+from support.e2e.api_server import api_server
 from support.e2e.operator_process import COMMAND
 
 _CHUNK = 1 << 16
@@ -33,11 +30,8 @@ class ApiRelay:
     """
 
     def __init__(self, host="127.0.0.1", *, is_encrypted=False):
-        config = kubectl("config", "view", "--raw", "--minify", "--flatten", "-o", "json").stdout
-        cluster = json.loads(config)["clusters"][0]["cluster"]
-        authority = base64.b64decode(cluster["certificate-authority-data"]).decode()
-        self._tls = None if is_encrypted else ssl.create_default_context(cadata=authority)
-        self._upstream = urlsplit(cluster["server"])
+        self._upstream, context = api_server()
+        self._tls = None if is_encrypted else context
         self.requests = []
         """The first line of each request that was passed on."""
         self._is_cut = False

@@ -56,11 +56,13 @@ class OperatorProcess:
 
     def get(self, path):
         """Return the response body from the operator's HTTP server, or None on any error."""
-        with (
-            suppress(OSError, urllib.error.URLError),
-            urllib.request.urlopen(f"{self.url}{path}", timeout=10) as response,
-        ):
-            return response.read().decode()
+        try:
+            with urllib.request.urlopen(f"{self.url}{path}", timeout=10) as response:
+                return response.read().decode()
+        except urllib.error.HTTPError as error:
+            error.close()  # it holds the response's connection
+        except OSError:
+            pass
         return None
 
     def metric(self, name):
