@@ -33,6 +33,7 @@ from trl import SFTConfig, SFTTrainer
 from gradsharding._site.training.trainer.texts import size_of
 from gradsharding.errors import ModelWarning, SettingsError, UpdateError
 from gradsharding.formats.metadata import preparation
+from gradsharding.formats.metadata.content import PERTURBED
 from gradsharding.torch import load_aggregate, save_update
 from gradsharding.training import Site, federate
 
@@ -261,6 +262,23 @@ def test_copies_of_a_tie_that_a_rounds_noise_explains_only_warn(tmp_path, noise,
     path = with_changed_copies(tmp_path, noise)
     with pytest.raises(UpdateError, match=r"lm_head\.weight"):
         load_aggregate(tiny_gpt2(seed=1), path, as_delta=as_delta)
+
+
+@pytest.mark.parametrize(
+    ("share", "mark", "is_refused"), [(0.3, None, True), (0.05, None, False), (0.9, "noise", False)]
+)
+def test_copies_of_a_tie_may_differ_by_a_tenth_unless_marked(tmp_path, share, mark, is_refused):
+    tensors = {name: value.clone() for name, value in tiny_gpt2().state_dict().items()}
+    tensors["lm_head.weight"] *= 1 + share
+    metadata = {"gradsharding.num_examples": "3"} | ({PERTURBED: mark} if mark else {})
+    path = tmp_path / "model.safetensors"
+    safetensors.torch.save_file(tensors, path, metadata)
+    report = partial(pytest.raises, UpdateError) if is_refused else pytest.warns
+    with report(match=r"lm_head\.weight"):
+        load_aggregate(tiny_gpt2(seed=1), path)
+    untied = untied_gpt2()
+    load_aggregate(untied, path)
+    assert_holds(untied, tensors)
 
 
 def words(order=range(VOCABULARY - 2), added=()):

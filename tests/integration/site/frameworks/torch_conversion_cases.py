@@ -19,7 +19,7 @@ import torch
 from gradsharding._site.pytorch.checkpoint import write_state_dict
 from gradsharding.client import Store, upload
 from gradsharding.errors import ModelWarning, UpdateError
-from gradsharding.torch import save_update
+from gradsharding.torch import load_aggregate, save_update
 
 STORE = Store(
     sys.argv[2], "conversion", os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"]
@@ -105,6 +105,20 @@ def case_state_dict_regains_its_tied_names_and_dtypes(folder):
     write_state_dict(folder / "stored.safetensors", folder / "restored.pt")
     restored = torch.load(folder / "restored.pt", weights_only=True)
     torch.testing.assert_close(restored, dict(state), rtol=0, atol=0)
+
+
+def case_deltas_are_not_written_as_a_state_dict(folder):
+    model = torch.nn.Linear(2, 2)
+    base = save_update(model, folder / "base.safetensors", num_examples=1)
+    deltas = save_update(model, folder / "d.safetensors", num_examples=1, as_delta=base)
+    message = ""
+    try:
+        write_state_dict(deltas, folder / "model.pt")
+    except UpdateError as error:
+        message = str(error)
+    assert "as_delta=True" in message
+    load_aggregate(model, deltas, as_delta=True)
+    assert not (folder / "model.pt").exists()
 
 
 def case_bare_tensor(folder):

@@ -15,6 +15,7 @@ from gradsharding._shared.secure.roster import Roster
 from gradsharding.errors import UpdateError
 from gradsharding.formats import UpdateHeader
 from gradsharding.formats.header import listed
+from gradsharding.formats.metadata.loaders import known_ties
 from gradsharding.formats.metadata.masked import MASKED
 from gradsharding.formats.metadata.metrics import METRICS
 
@@ -26,10 +27,11 @@ NOT_ON_ROSTER = "its key is not MEMBER.safetensors for a member on the round's r
 
 
 def statement_of(header: UpdateHeader) -> str:
-    """Return the statement of a masked file. Raises UpdateError for any other metadata."""
+    """Return the statement of a masked file. Raises UpdateError for metadata that it cannot have."""
     if MASKED not in header.metadata:
         raise UpdateError(NOT_MASKED)
-    if others := sorted(header.metadata.keys() - {MASKED, METRICS}):
+    tied = known_ties(header.metadata, {tensor.name for tensor in header.tensors})
+    if others := sorted(header.metadata.keys() - {MASKED, METRICS, *tied}):
         raise UpdateError(f"a masked update may not have the metadata {listed(others)}")
     return header.metadata[MASKED]
 

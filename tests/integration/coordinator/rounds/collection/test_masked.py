@@ -274,6 +274,15 @@ def test_the_output_is_the_survivors_mean_with_the_metadata_of_the_base(bucket):
     assert b"signed by" not in body
 
 
+def test_the_output_keeps_a_tie_that_every_update_states(bucket):
+    tie = {"lm_head.weight": "weight"}
+    for name in SURVIVORS:
+        own = {"decoder.weight": "weight"} if name == "east" else {}
+        put(bucket, name, words_of(name), {MASKED: f"signed by {name}"} | tie | own)
+    metadata = planned(bucket, secure_spec()).metadata
+    assert metadata == {"format": "pt", "license": "mit"} | tie
+
+
 @pytest.mark.parametrize("method", [soak("FedAvg"), "FedAdam"])
 def test_the_bits_do_not_depend_on_the_shards(bucket, method):
     state = {"output_statePrefix": "state/"} if method == "FedAdam" else {}

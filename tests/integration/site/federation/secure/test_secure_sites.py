@@ -288,6 +288,17 @@ def test_key_exchange_resumes_with_a_new_invitation_while_the_site_trains(board,
         assert eventually(lambda: board.stored(Phase.SHARES, "a"))
 
 
+def test_a_tie_leaves_the_site_but_no_note_that_names_a_tensor(board):
+    file = board.folder / "update.safetensors"
+    safetensors.numpy.save_file(trained("a"), file, {"lm_head.weight": "w", "worst_on_ward_7": "w"})
+    board.fetch("a")
+    board.upload("a", file)
+    board.join("bc")
+    board.run("abc", until=Phase.CONFIRM)
+    metadata = metadata_of(board.stored(Phase.UPDATE, "a"))
+    assert metadata == {"lm_head.weight": "w", MASKED: metadata[MASKED]}
+
+
 @pytest.mark.parametrize("shares", [False, True])
 def test_metrics_leave_the_site_only_after_opting_in(board, shares):
     file = board.folder / "update.safetensors"
