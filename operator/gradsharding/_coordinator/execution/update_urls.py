@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from datetime import datetime, timedelta
 
 from gradsharding._coordinator.planning.inputs.participant import UpdateObject
@@ -27,11 +27,11 @@ class UpdateUrls:
         self._lock = threading.Lock()
         self._signed_for: tuple[str, int, datetime | None] | None = None
         self._signed: dict[UpdateObject, SourceObject] = {}
-        self._served: set[int] = set()
+        self._served: set[Hashable] = set()
 
     def for_shard(
         self,
-        shard: int,
+        shard: Hashable,
         plan: Plan,
         files: Sequence[Sequence[UpdateObject]],
         bucket: Bucket,
@@ -39,6 +39,7 @@ class UpdateUrls:
     ) -> SignedUpdates:
         """Sign the ``files`` that a shard reads of each source.
 
+        ``shard`` identifies the task, so that a retry can be told from another slice of its shard.
         ``bucket`` and ``lifetime`` must be the same in every call.
         """
         with self._lock:

@@ -33,7 +33,8 @@ def report(finished: Finished, bucket: str, key: str, seconds: float) -> dict[st
         else:
             left_out[update.status].append({"key": update.key, "reason": update.reason})
     found = participants + sum(map(len, left_out.values()))
-    last = (attempt for attempt in attempts if attempt.revision == plan.get("revision"))
+    last = [attempt for attempt in attempts if attempt.revision == plan.get("revision")]
+    done = [attempt for attempt in last if attempt.outcome == Outcome.DONE]
     return {
         "succeeded": finished.succeeded,
         "reason": str(finished.reason),
@@ -54,10 +55,9 @@ def report(finished: Finished, bucket: str, key: str, seconds: float) -> dict[st
         },
         "shards": {
             "total": len(plan.get("shards", ())),
-            "succeeded": len(
-                {attempt.shard for attempt in last if attempt.outcome == Outcome.DONE}
-            ),
+            "succeeded": len({attempt.shard for attempt in done if not attempt.is_slice}),
             "retried": sum(attempt.outcome not in RESPONDED for attempt in attempts),
+            **({"slices": document["slices"]} if "slices" in document else {}),
         },
         "bytes_read": sum(attempt.bytes_read for attempt in attempts),
         "seconds": round(seconds, 3),

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from gradsharding._coordinator.planning.estimates.compare import Estimate, compare, together
 from gradsharding._coordinator.planning.estimates.cost import Work
+from gradsharding._coordinator.planning.estimates.slicing import may_slice
 from gradsharding._coordinator.planning.estimates.traffic import planned_bytes
 from gradsharding._coordinator.planning.estimates.workload import workload
 from gradsharding._coordinator.planning.plan import Plan
@@ -40,13 +41,25 @@ def estimated(
     if prices is None:
         return None
     works = _workloads(spec, plans, tuning, in_series)
-    estimates = [
-        prices.estimate(
-            work, function.memory_mib, shard_count(plan, spec, tuning), function.max_concurrency
-        )
-        for work, plan in zip(works, plans, strict=True)
-    ]
-    return _row(together(estimates), _egress(plans[-1]))
+    counts = [shard_count(plan, spec, tuning) for plan in plans]
+
+    def price(*, allows_slices: bool) -> EstimateRow:
+        estimates = [
+            prices.estimate(
+                replace(work, may_slice=allows_slices),
+                function.memory_mib,
+                shards,
+                function.max_concurrency,
+            )
+            for work, shards in zip(works, counts, strict=True)
+        ]
+        return _row(together(estimates), _egress(plans[-1]))
+
+    row = price(allows_slices=may_slice(plans[-1], function))
+    if "slices" in row:
+        whole = price(allows_slices=False)
+        row["without_slices"] = {"seconds": whole["seconds"], "usd": whole["usd"]}
+    return row
 
 
 def higher_limits(
@@ -113,7 +126,7 @@ def _egress(plan: Plan) -> float:
 
 
 def _row(row: Estimate, egress: float) -> EstimateRow:
-    return {
+    fields: EstimateRow = {
         "memory_mib": row.memory_mib,
         "shards": row.shards,
         "seconds": round(row.seconds, 2),
@@ -124,3 +137,6 @@ def _row(row: Estimate, egress: float) -> EstimateRow:
         "gets": row.gets,
         "puts": row.puts,
     }
+    if row.slices:
+        fields["slices"] = row.slices
+    return fields

@@ -110,6 +110,8 @@ def size_for(
         "current": {"seconds": current["seconds"], "usd": current["usd"]},
         "fields": fields,
     }
+    if "slices" in faster:
+        change["slices"] = faster["slices"]
     if memory_mib != own.memory_mib:
         fields[f"{section}.memoryMiB"] = memory_mib
         change["command"] = _commands(spec, profile).configure(f"--memory-size {memory_mib}")

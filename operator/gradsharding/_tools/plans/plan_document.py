@@ -96,6 +96,7 @@ class EstimateRow(TypedDict):
     """The time and cost at one function size.
 
     Rows in ``higher_limits`` have ``max_concurrency``, and those of a comparison have ``marks``.
+    One with ``slices`` also has the ``seconds`` and ``usd`` of the same round ``without_slices``.
     """
 
     memory_mib: int
@@ -107,6 +108,8 @@ class EstimateRow(TypedDict):
     usd_egress: float
     gets: int
     puts: int
+    slices: NotRequired[int]
+    without_slices: NotRequired[dict[str, float]]
     max_concurrency: NotRequired[int]
     marks: NotRequired[list[str]]
 
@@ -138,6 +141,7 @@ class Recommendation(TypedDict):
     updates: int
     current: dict[str, float]
     fields: dict[str, int]
+    slices: NotRequired[int]
     command: NotRequired[str]
     seconds_at_own_concurrency: NotRequired[float]
 

@@ -100,7 +100,7 @@ def dispatch(bucket, platform, meanwhile=nothing, **limits):
     async def scenario():
         clock = asyncio.get_running_loop().time
         begun = clock()
-        dispatcher = Dispatcher(platform, real._function, real._sign, limits, clock)
+        dispatcher = Dispatcher(platform, real.function, real._sign, limits, clock)
         await dispatcher.follow(step, Calls())
         async with meanwhile(dispatcher):
             while dispatcher.snapshot().running:

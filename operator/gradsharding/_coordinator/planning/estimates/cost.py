@@ -164,6 +164,8 @@ class Work:
     """The number of quantized values in all sources, by encoding."""
     quantized: Mapping[str, int] = field(default_factory=dict, hash=False)
     """The number of quantized values in the patch, by encoding."""
+    may_slice: bool = False
+    """Whether several functions may share a part. See ``slicing.py``."""
 
     @property
     def base_objects(self) -> int:
@@ -205,7 +207,8 @@ class Effort:
 
     ``seconds`` is the wall time from the last update to the round's end. In a series, it lasts until
     a site holds the next model, without the time that the bytes take on the site's own link.
-    ``billed_seconds`` is the sum over all invocations. ``gets`` and ``puts`` count store requests.
+    ``billed_seconds`` is the sum over all invocations. ``gets`` and ``puts`` count store requests,
+    and ``input_gets`` those of the ``gets`` with which whole shards read their inputs.
     """
 
     memory_mib: int
@@ -216,6 +219,8 @@ class Effort:
     calls: int
     gets: int
     puts: int
+    input_gets: int = field(default=0, kw_only=True)
+    slices: int = field(default=0, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,6 +294,7 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         calls=calls,
         gets=operator.gets + updates.gets + reads + headers + reading,
         puts=operator.puts + updates.puts + parts * outputs + records,
+        input_gets=reads,
     )
 
 

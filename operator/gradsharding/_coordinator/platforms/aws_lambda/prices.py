@@ -32,6 +32,7 @@ from gradsharding._coordinator.planning.estimates.cost import (
     repeated_checks,
     total,
 )
+from gradsharding._coordinator.planning.estimates.slicing import choose_slicing
 from gradsharding._coordinator.planning.estimates.traffic import recorded_bytes
 from gradsharding._coordinator.planning.inputs.sampling import samples_updates
 from gradsharding.api.platforms import LAMBDA
@@ -95,6 +96,8 @@ def estimate(
     Raises RoundFailed, as planning does, if the work exceeds the memory, timeout or task size.
     """
     found = effort(work, memory_mib, shards, concurrency, RATES)
+    if work.may_slice and (slicing := choose_slicing(work, found, concurrency, RATES)):
+        found = slicing.effort
     return Estimate(
         **{field.name: getattr(found, field.name) for field in fields(Effort)},
         usd_functions=function_usd(found.billed_seconds * memory_mib / 1024, found.calls, arch),

@@ -10,6 +10,7 @@ from gradsharding._coordinator.rounds.state.keys import Keys
 from gradsharding._coordinator.rounds.state.outcome import Verdict
 from gradsharding._coordinator.rounds.state.output import auxiliary_keys, read_output
 from gradsharding._coordinator.rounds.state.overlap import read_both, read_each
+from gradsharding._coordinator.rounds.state.round_store import Listing
 from gradsharding._shared.store import Bucket
 from gradsharding._shared.store.bucket import may_be_aliased
 from gradsharding_reducer.task import ContractError
@@ -121,6 +122,17 @@ def remove_states_without_model(bucket: Bucket, keys: Keys) -> None:
     out = read_output(bucket, keys.output)
     if out is None or out.plan is None or out.plan[0] != keys.uid:
         remove_states(bucket, keys)
+
+
+def remove_abandoned_slices(bucket: Bucket, keys: Keys, listing: Listing) -> None:
+    """Delete the slices of every revision but the last.
+
+    They aggregate an update that has since been excluded, and their difference from the model
+    would reveal it. The parts of an abandoned revision vanish with its upload instead.
+    """
+    folders = tuple(map(keys.slices, listing.planned[:-1]))
+    if found := [key for key in listing.objects if key.startswith(folders)]:
+        bucket.delete(found)
 
 
 def remove_late(bucket: Bucket, keys: Keys, keep_outcomes: bool) -> int:

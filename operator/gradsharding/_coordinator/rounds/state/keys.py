@@ -82,6 +82,10 @@ class Keys:
         """Return the record key of the invocation of ``shard`` that starts at ``first_part``."""
         return f"{self.records(revision)}{shard}/{first_part}.json"
 
+    def slices(self, revision: int) -> str:
+        """Return the key prefix of a revision's slices."""
+        return f"{self.folder}{revision}/slices/"
+
     def revision_of(self, key: str) -> int | None:
         """Return the revision that a key belongs to, or None if it is not in this round's store."""
         match = (

@@ -19,17 +19,20 @@ from support.round_kit import (
     OUTPUT,
     assert_mean,
     document,
+    keys_under,
     make_round,
     manifest,
     spec,
     tensors,
     upload,
 )
+from support.sliced_rounds import ON_LAMBDA, always_slice
 from support.strict_s3 import AWS, StrictS3
 
 from gradsharding._coordinator.execution.driver import RoundDriver
 from gradsharding._coordinator.planning.sizing.tuning import Tuning
 from gradsharding._coordinator.platforms.aws_lambda.platform import PLAIN_BYTES, LambdaPlatform
+from gradsharding._coordinator.platforms.aws_lambda.prices import measured_cost
 from gradsharding._coordinator.platforms.base import (
     FunctionFailed,
     FunctionSpec,
@@ -247,6 +250,29 @@ def test_round_survives_throttling_and_killed_environment(task_root, tmp_path):
     assert outcomes.count("OutOfMemory") == 1  # SIGKILL is what the kernel sends, too
     assert outcomes.count("Done") == SHARDS
     assert all(a["billed_ms"] > 0 for a in on_lambda["attempts"] if a["outcome"] == "Done")
+
+
+def test_sliced_round_has_the_exact_mean_and_bills_every_slice(task_root, tmp_path, monkeypatch):
+    always_slice(monkeypatch)
+    updates = [(tensors(seed, 30_000), 10 + seed) for seed in range(3)]
+    function = ON_LAMBDA | {"memoryMiB": 128, "maxConcurrency": 3, "timeoutSeconds": 60}
+    with (
+        strict_memory_store(min_part=65536) as store,
+        LambdaFront(task_root, tmp_path, memory_mb=128, origins=[store.origin]) as front,
+    ):
+        bucket = store.bucket("federation")
+        for i, (values, examples) in enumerate(updates):
+            upload(bucket, f"client-{i}.safetensors", values, examples)
+        round_ = make_round(
+            bucket, wait=False, tuning=TUNING, spec=spec(function=function), price=measured_cost
+        )
+        platform = LambdaPlatform(front.name, endpoint=front.url)
+        finished = asyncio.run(RoundDriver(round_, platform).run())
+        assert_mean(bucket, updates)
+        assert not keys_under(bucket, f"{OUTPUT}.round/")
+    assert finished.document["slices"] == 6
+    assert finished.document["cost"]["calls"] == front.calls == 6 + 2
+    assert finished.document["cost"]["estimated_calls"] == 0
 
 
 def test_run_command_uses_deployed_function(task_root, tmp_path, monkeypatch, capsys):

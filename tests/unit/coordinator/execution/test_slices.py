@@ -1,0 +1,293 @@
+"""Rounds whose parts are reduced in slices: the same bits, and what a failed slice costs."""
+
+import asyncio
+import logging
+from collections import Counter
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import safetensors.numpy
+from support.inline_platform import InlinePlatform
+from support.round_kit import (
+    NO_PAUSES,
+    OUTPUT,
+    assert_mean,
+    document,
+    keys_under,
+    make_round,
+    output_tensors,
+    run,
+    spec,
+    tensors,
+    upload,
+)
+from support.sliced_rounds import ON_LAMBDA, BilledPlatform, always_slice, is_join, is_slice
+
+from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.platforms.aws_lambda.quota import ObservedQuota
+from gradsharding._coordinator.platforms.base import FunctionFailed, Throttled, TimedOut
+from gradsharding._coordinator.rounds.report import report
+from gradsharding._coordinator.rounds.rules.cleanup import remove_late
+from gradsharding._tools.verification.verify import verify
+from gradsharding.errors.reason import Reason
+from gradsharding_reducer.network.allowed_origins import AllowedOrigins
+from gradsharding_reducer.reduce import reduce
+
+FOLDER = f"{OUTPUT}.round/"
+BASE = "round/base.safetensors"
+FUNCTION = ON_LAMBDA | {"memoryMiB": 128, "maxConcurrency": 16, "backoffLimit": 1}
+ONE_PART = 500
+"""Elements that fill less than the store's smallest part."""
+
+
+@pytest.fixture(autouse=True)
+def sliced(monkeypatch):
+    always_slice(monkeypatch)
+
+
+def fill(bucket, elements=ONE_PART):
+    updates = [(tensors(seed, elements), 10 + seed) for seed in range(3)]
+    for number, (values, examples) in enumerate(updates):
+        upload(bucket, f"{number}.safetensors", values, examples)
+    return updates
+
+
+def sliced_round(bucket, uid="uid-1", **changes):
+    return make_round(bucket, uid, wait=False, spec=spec(**{"function": FUNCTION} | changes))
+
+
+def mixed(seed):
+    """Return tensors of each width, with values that a careless copy would change or reject."""
+    random = np.random.default_rng(seed)
+    return {
+        "a.weight": random.standard_normal(2501).astype(np.float16),
+        "a.mask": np.array([-np.inf, -0.0, np.inf], np.float32),
+        "b.weight": random.standard_normal(1001),
+        "c.weight": random.standard_normal(3001).astype(np.float32),
+        "steps": np.array([seed], np.int64),
+    }
+
+
+WITH_BASE = {"base": {"key": BASE}}
+VARIANTS = {
+    "mean": {},
+    "median": {"aggregation": {"method": "FedMedian", "weighting": "Uniform"}},
+    "deltas": {"aggregation": WITH_BASE, "updates_content": "Deltas"},
+    "subset": {
+        "aggregation": WITH_BASE,
+        "updates_content": "Deltas",
+        "updates_tensors": {"include": ["a.*"]},
+    },
+}
+
+
+@pytest.mark.parametrize("changes", VARIANTS.values(), ids=VARIANTS)
+def test_bits_equal_those_of_whole_shards(bucket, store, changes):
+    for seed in range(4):
+        values = mixed(seed)
+        if changes.get("updates_content"):
+            values["a.mask"] = np.zeros(3, np.float32)
+        if seed == 3:
+            bucket.put(BASE, safetensors.numpy.save(values))
+        else:
+            upload(bucket, f"{seed}.safetensors", values, 10 + seed)
+    platform = BilledPlatform(store.origin)
+    assert run(sliced_round(bucket, **changes), platform).succeeded
+    whole = sliced_round(bucket, "uid-2", output_key="whole.safetensors", **changes)
+    assert run(whole, InlinePlatform(store.origin)).succeeded
+
+    expected = output_tensors(bucket, "whole.safetensors")
+    for name, values in output_tensors(bucket).items():
+        assert values.tobytes() == expected[name].tobytes(), name
+    assert verify(bucket, bucket, OUTPUT).difference is None
+    manifest = document(bucket)
+    assert sum(map(is_join, platform.tasks)) == len(manifest["plan"]["shards"]) > 1
+    assert manifest["slices"] == sum(map(is_slice, platform.tasks))
+    assert len(manifest["attempts"]) == len(platform.tasks)
+    assert "slices" not in document(bucket, "whole.safetensors.manifest.json")
+    assert not keys_under(bucket, FOLDER)
+
+
+def test_summary_counts_slices_beside_shards(bucket, store, caplog):
+    fill(bucket)
+    finished = run(sliced_round(bucket), BilledPlatform(store.origin))
+    shards = report(finished, bucket.name, OUTPUT, 0)["shards"]
+    assert shards == {"total": 1, "succeeded": 1, "retried": 0, "slices": 3}
+    assert not caplog.records
+
+
+def test_abandoned_revisions_slices_are_gone_before_the_next_one_runs(bucket, store):
+    updates = fill(bucket, 3000)
+    poisoned = tensors(9)
+    poisoned["layer.weight"][-1, -1] = np.nan
+    upload(bucket, "9.safetensors", poisoned)
+    seen = {1: set(), 2: set()}
+
+    def look(task, _number):
+        seen[task.revision].update(keys_under(bucket, f"{FOLDER}uid-1/1/slices/"))
+
+    assert run(sliced_round(bucket), BilledPlatform(store.origin, look)).succeeded
+    assert seen[1]
+    assert not seen[2]
+    assert_mean(bucket, updates)
+    assert [row["key"] for row in document(bucket)["excluded"]] == ["round/updates/9.safetensors"]
+    assert verify(bucket, bucket, OUTPUT).difference is None
+
+
+@pytest.mark.parametrize(("failures", "is_joined"), [(1, True), (2, False)])
+def test_failed_slice_is_retried_once_and_then_its_shard_runs_whole(
+    bucket, store, failures, is_joined
+):
+    updates = fill(bucket)
+    errors = [FunctionFailed("crashed") for _ in range(failures)]
+
+    def fail_first_slice(task, _number):
+        if is_slice(task) and task.parts[0].start == 0 and errors:
+            raise errors.pop()
+
+    platform = BilledPlatform(store.origin, fail_first_slice)
+    assert run(sliced_round(bucket), platform).succeeded
+    assert_mean(bucket, updates)
+    assert sum(is_slice(task) and task.parts[0].start == 0 for task in platform.tasks) == 2
+    assert is_join(platform.tasks[-1]) is is_joined
+
+
+@pytest.mark.parametrize("replacement", [None, b"other bytes"])
+def test_slice_that_has_changed_is_not_joined_and_blames_no_update(bucket, store, replacement):
+    updates = fill(bucket)
+
+    def damage(task, _number):
+        if is_join(task):
+            key = keys_under(bucket, f"{FOLDER}uid-1/1/slices/")[0]
+            if replacement is None:
+                bucket.delete([key])
+            else:
+                bucket.put(key, replacement.ljust(bucket.stat(key).size))
+
+    platform = BilledPlatform(store.origin, damage)
+    assert run(sliced_round(bucket), platform).succeeded
+    assert_mean(bucket, updates)
+    assert [is_join(task) for task in platform.tasks[3:]] == [True, False]
+
+
+def test_throttled_join_keeps_its_slices(bucket, store):
+    fill(bucket)
+
+    def throttle(_task, number):
+        if number == 4:
+            raise Throttled
+
+    platform = BilledPlatform(store.origin, throttle)
+    assert run(sliced_round(bucket), platform).succeeded
+    assert [is_join(task) for task in platform.tasks] == [False] * 3 + [True] * 2
+
+
+def test_endless_throttling_fails_the_round_as_without_slices(bucket, store):
+    fill(bucket)
+
+    def throttle(_task, _number):
+        raise Throttled
+
+    pauses = replace(NO_PAUSES, busy=-1000.0)  # its patience is over from the start
+    finished = run(sliced_round(bucket), BilledPlatform(store.origin, throttle), pauses=pauses)
+    assert finished.reason is Reason.NO_PROGRESS
+
+
+class Account(BilledPlatform):
+    """One round's view of an account that runs at most ``quota`` functions, for all its rounds."""
+
+    def __init__(self, origin, running, quota):
+        super().__init__(origin)
+        self._running = running
+        self._quota = quota
+        self.turn = ObservedQuota().take
+        self.most = 0
+
+    async def invoke(self, task, attempt):
+        if len(self._running) == self._quota:
+            raise Throttled("TooManyRequestsException")
+        self._running.append(task)
+        self.most = max(self.most, len(self._running))
+        try:
+            await asyncio.sleep(0.05)  # long enough for the round's other slices to be sent
+            return await super().invoke(task, attempt)
+        finally:
+            self._running.remove(task)
+
+
+def test_two_rounds_finish_in_slices_under_a_new_accounts_quota(bucket, store, monkeypatch):
+    always_slice(monkeypatch, 16)
+    updates = fill(bucket)
+    running = []
+    keys = ("first.safetensors", "second.safetensors")
+    pauses = replace(NO_PAUSES, first=0.02, longest=0.1)
+
+    async def both():
+        drivers = [
+            RoundDriver(
+                sliced_round(bucket, key, output_key=key),
+                Account(store.origin, running, quota=10),
+                pauses=pauses,
+            )
+            for key in keys
+        ]
+        return await asyncio.gather(*(driver.run() for driver in drivers))
+
+    outcomes = Counter()
+    for key, finished in zip(keys, asyncio.run(both()), strict=True):
+        assert_mean(bucket, updates, key)
+        assert finished.document["slices"] == 16
+        outcomes.update(attempt["outcome"] for attempt in finished.document["attempts"])
+    assert outcomes.keys() == {"Done", "Throttled"}
+    assert outcomes["Done"] == 2 * (16 + 1)
+
+
+def test_slices_stay_within_max_concurrency(bucket, store):
+    fill(bucket, 3000)
+    platform = Account(store.origin, [], quota=100)
+    round_ = sliced_round(bucket, function=FUNCTION | {"maxConcurrency": 4})
+    assert run(round_, platform).document["slices"] > 4
+    assert 1 < platform.most <= 4
+
+
+def test_run_names_the_folder_of_a_late_slice_and_the_operator_sweeps_it(bucket, store, caplog):
+    fill(bucket)
+
+    def lose_first_response(_task, number):
+        if number == 1:
+            raise TimedOut
+
+    platform = BilledPlatform(store.origin, lose_first_response)
+    round_ = sliced_round(bucket)
+    assert run(round_, platform).succeeded
+    (warning,) = caplog.records
+    assert warning.levelno == logging.WARNING
+    assert f"federation/{FOLDER}uid-1/" in warning.getMessage()
+
+    reduce(platform.tasks[0], AllowedOrigins((store.origin,)))
+    assert keys_under(bucket, FOLDER)
+    remove_late(bucket, round_.context.keys, keep_outcomes=False)
+    assert not keys_under(bucket, FOLDER)
+
+
+def test_interrupted_run_names_the_folder_and_the_next_run_clears_it(bucket, store, caplog):
+    updates = fill(bucket)
+
+    async def interrupted():
+        own = asyncio.current_task()
+
+        def interrupt(task, _number):
+            if is_join(task):
+                own.cancel()
+
+        platform = BilledPlatform(store.origin, interrupt)
+        await RoundDriver(sliced_round(bucket), platform, pauses=NO_PAUSES).run()
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(interrupted())
+    assert f"{FOLDER}uid-1/" in caplog.text
+    assert keys_under(bucket, f"{FOLDER}uid-1/1/slices/")
+    assert run(sliced_round(bucket), BilledPlatform(store.origin)).succeeded
+    assert_mean(bucket, updates)
+    assert not keys_under(bucket, FOLDER)
