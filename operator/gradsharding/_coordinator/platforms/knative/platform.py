@@ -101,7 +101,9 @@ class KnativePlatform:
         self._last_pod_shortage = -inf
         """Monotonic time at which ready pods were last fewer than invocations."""
         self._ready_pods = 0
-        self._invocations = 0
+        self._turns = 0
+        """This round's calls that hold a slot or wait for one."""
+        self._held_slots = 0
         self._is_unrouted = False
         """Whether the wait for an address has timed out, which ready pods do not resolve."""
         self._deletions = 0
@@ -236,8 +238,16 @@ class KnativePlatform:
         slots = self._slots(function)
         if not slots.in_use:  # an earlier shortage of pods may be over
             slots.resize(function.max_concurrency)
-        async with self._watched(), slots.take(round_):
-            yield
+        self._turns += 1
+        try:
+            async with self._watched(), slots.take(round_):
+                self._held_slots += 1
+                try:
+                    yield
+                finally:
+                    self._held_slots -= 1
+        finally:
+            self._turns -= 1
 
     def has_spare_capacity(self, seconds: float) -> bool:
         """Return whether a slot is free, a ready pod is idle, and no pod was recently lacking."""
@@ -296,7 +306,6 @@ class KnativePlatform:
         deleted = Unreachable("the function is being recreated", prepare_anew=True)
         if monitor.deletions != self._deletions:
             raise deleted
-        self._invocations += 1
         try:
             async with asyncio.timeout(None) as scope:
                 monitor.requests.add(scope)
@@ -306,8 +315,6 @@ class KnativePlatform:
                     monitor.requests.discard(scope)
         except TimeoutError:
             raise monitor.loss_since(started) or deleted from None
-        finally:
-            self._invocations -= 1
 
     async def _post(
         self, body: bytes, headers: Mapping[str, str], function: FunctionSpec
@@ -449,7 +456,7 @@ class KnativePlatform:
                 self._fit_slots_to_pods(self._function)
             if found.ready < wanted:
                 self._last_pod_shortage = time.monotonic()
-            is_queued = self._function is not None and not self._invocations
+            is_queued = self._turns > 0 and not self._held_slots
             wait_reason = wait.report(found, is_queued, time.monotonic())
             if not (self._is_unrouted and not found.is_blocked):
                 self._report(wait_reason)

@@ -273,6 +273,36 @@ def test_queued_round_reports_cause():
     asyncio.run(run())
 
 
+@pytest.mark.parametrize("holder", ["own", "other"])
+def test_other_rounds_are_blamed_only_if_they_hold_the_slots(holder):
+    """After an OOM kill, a call keeps its slot without a request while it looks for the cause."""
+
+    async def run():
+        async with world(timing=replace(QUICK, cold_start=0.0)) as here:
+            platforms = {"own": await here.make("a"), "other": await here.make("b")}
+            own = platforms["own"]
+            inspections = asyncio.Semaphore(0)
+
+            async def inspect(*_):
+                inspections.release()
+                return Inspection(2)
+
+            async def queue():
+                async with own.turn("own"):
+                    pytest.fail("both slots are taken")
+
+            own._monitor.inspect = inspect
+            async with platforms[holder].turn(holder), platforms[holder].turn(holder):
+                queued = asyncio.create_task(queue())
+                for _ in range(6):
+                    await inspections.acquire()
+                queued.cancel()
+                await asyncio.wait([queued])
+            return own.trouble
+
+    assert ("maxConcurrency" in str(asyncio.run(run()))) == (holder == "other")
+
+
 def test_cold_start_after_pause_is_not_blocked():
     async def run():
         async with world(timing=replace(QUICK, cold_start=0.0)) as here:
