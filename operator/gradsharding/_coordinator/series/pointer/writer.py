@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import re
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from gradsharding._shared.store.preflight import MINIO_POOLS
-from gradsharding.api.pointer import Pointer
+from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.errors import ResourceError, StoreRefused
 
 if TYPE_CHECKING:
@@ -73,6 +75,8 @@ class PointerWriter:
                 "delete the object"
             )
         expected = self._series.updates_location(pointer.round)
+        if self._has_prefix_of_later_round(pointer):
+            pointer = replace(pointer, bucket=expected[0], prefix=expected[1])
         if not pointer.has_ended and (pointer.bucket, pointer.prefix) != expected:
             raise ResourceError(
                 f"{where} belongs to an unfinished series {pointer.series} whose updates go to "
@@ -96,6 +100,15 @@ class PointerWriter:
         self.stored = pointer
         self._etag = info.etag
         return pointer
+
+    def _has_prefix_of_later_round(self, pointer: Pointer) -> bool:
+        """Recognize a round that 0.12.0 closed with the prefix of a raised ``firstRound``."""
+        numbers = {self._series.first_round, *map(int, re.findall("[0-9]{1,9}", pointer.prefix))}
+        return pointer.state is SeriesState.AGGREGATING and any(
+            self._series.updates_location(number) == (pointer.bucket, pointer.prefix)
+            for number in numbers
+            if number > pointer.round
+        )
 
     def write(self, pointer: Pointer) -> bool:
         """Replace the pointer that was last read. Returns False if another process was first.
