@@ -165,6 +165,9 @@ def upload(
     # In the header, the weight needs no signature and does not prevent resuming.
     weighs_in_header = not store.can_sign and key.endswith(".safetensors")
     with ExitStack() as stack:
+        if source is not None and source.suffix == ".npy" and needs_conversion(source):
+            source, _ = stack.enter_context(converted(source, None))
+            update = source
         if source is None and not isinstance(update, Content):
             require_weight(num_examples, weighted=weighted)
         elif source is not None and is_safetensors_index(source):

@@ -366,3 +366,11 @@ def test_masked_updates_are_rejected_by_name():
     with pytest.raises(UpdateError, match=r"north\.safetensors.*masked update"):
         sdk.average(["north.safetensors", "south.safetensors"], "mean.safetensors")
     assert not Path("mean.safetensors").exists()
+
+
+def test_npy_in_fortran_order_is_averaged_with_one_in_c_order():
+    values = np.arange(6.0).reshape(2, 3)
+    np.save("a.npy", np.asfortranarray(values))
+    np.save("b.npy", 3 * values)
+    sdk.average(["a.npy", "b.npy"], "mean.safetensors")
+    np.testing.assert_equal(safetensors.numpy.load_file("mean.safetensors"), {"array": 2 * values})

@@ -21,7 +21,7 @@ from gradsharding._site.model_files.mapped import NO_MAPPING
 from gradsharding._site.transport.sources.shards import OpenFiles
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.errors.reason import WarningCode
-from gradsharding.formats import HEADER_LIMIT, foreign, quoted
+from gradsharding.formats import HEADER_LIMIT, foreign, npy, quoted
 from gradsharding.formats.checkpoint import Index, check_complete, index_document
 from gradsharding.formats.header import check_header_length, listed
 
@@ -32,10 +32,11 @@ PICKLE_INDEX = ".bin.index.json"
 SHARD = re.compile(r"[-_][0-9]+[-_]of[-_]0*([2-9]|[1-9][0-9]+)\.", re.IGNORECASE)
 """Matches the name of one of several files of a checkpoint, in any format."""
 
-_FLAT = (".npz", PICKLE_INDEX)
+_FLAT = (".npz", ".npy", PICKLE_INDEX)
 """Suffixes of the converted formats that cannot nest state dicts."""
 _MIN_TORCH = (2, 6)
 _ZIP = b"PK"
+_REORDERED_NPY = re.compile(rb"\x93NUMPY.*?('fortran_order': True|'descr': '>)", re.DOTALL)
 _PICKLE = b"\x80"
 _EXCLUDE_ADVICE = " If that is intended, add them to exclude."
 """Ends the warnings of ``save_update``. An upload has no such option."""
@@ -60,6 +61,8 @@ def needs_conversion(path: Path) -> bool:
         )
     has_converted_suffix = path.name.lower().endswith(CONVERTED_SUFFIXES)
     foreign.check_file(path, is_converted=has_converted_suffix)
+    if path.suffix == ".npy" and path.is_file():
+        return _REORDERED_NPY.match(_first_bytes(path)) is not None
     if not has_converted_suffix:
         return path.name.endswith(PICKLE_INDEX)
     # A safetensors or .npy file may have any name, because the key determines its format.
@@ -92,6 +95,8 @@ def names_before_conversion(source: Path) -> list[str]:
     A checkpoint's list also has the names of its other entries.
     """
     source, key = split_selection(source)
+    if source.suffix == ".npy":
+        return [npy.TENSOR_NAME]
     if source.name.lower().endswith(".npz"):
         import zipfile  # imported here, so that importing the client stays fast
 
@@ -118,6 +123,7 @@ def converted(
 ) -> Iterator[tuple[Path, Sequence[ModelWarning]]]:
     """Yield a temporary safetensors file, and warnings about what it leaves out.
 
+    An ``.npy`` file stays one, and only becomes little-endian and C-ordered.
     Equal sources give equal bytes, so the upload of the result is idempotent and can resume.
 
     Raises:
@@ -126,7 +132,7 @@ def converted(
     import tempfile  # imported here, so that importing the client stays fast
 
     with tempfile.TemporaryDirectory(prefix="gradsharding-", ignore_cleanup_errors=True) as folder:
-        target = Path(folder) / "update.safetensors"
+        target = Path(folder) / ("update.npy" if source.suffix == ".npy" else "update.safetensors")
         remedy = "Set TMPDIR to a larger disk"
         if is_in_pod():
             remedy += f", or {ENLARGE_VOLUME}"
@@ -150,6 +156,10 @@ def _convert(source: Path, target: Path, num_examples: int | None) -> Sequence[M
             from gradsharding._site.transport.sources.npz import convert_npz
 
             convert_npz(source, target, num_examples)
+        elif source.suffix == ".npy":
+            from gradsharding._site.transport.sources.npz import convert_npy
+
+            convert_npy(source, target)
         else:
             state = _load_shards(shards) if shards else _load(source)
             warnings = _write_state(source, key, state, target, num_examples)
@@ -336,7 +346,7 @@ def _unloadable(path: Path, error: Exception) -> UpdateError:
 
 def _first_bytes(path: Path) -> bytes:
     with path.open("rb") as file:
-        return file.read(32)
+        return file.read(64)
 
 
 def split_selection(path: Path) -> tuple[Path, str | None]:

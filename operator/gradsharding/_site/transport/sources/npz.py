@@ -1,4 +1,4 @@
-"""Convert an ``.npz`` archive to safetensors in bounded memory, without pickle."""
+"""Convert an ``.npz`` archive to safetensors, or reorder an ``.npy`` file, in bounded memory, without pickle."""
 
 import io
 import math
@@ -6,7 +6,8 @@ import shutil
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -16,7 +17,8 @@ from gradsharding._site.model_files.mapped import map_or_read
 from gradsharding._site.model_files.writing import TensorToWrite, write_update
 from gradsharding.errors import UpdateError
 from gradsharding.formats import quoted
-from gradsharding.formats.header import IN_FILES, byte_length
+from gradsharding.formats.header import IN_FILES, IN_MEMORY, byte_length
+from gradsharding.formats.npy import TENSOR_NAME
 from gradsharding.formats.serialize import bytes_of
 
 _CHUNK_BYTES = 4 << 20
@@ -35,7 +37,11 @@ def convert_npz(source: Path, target: Path, num_examples: int | None) -> None:
             for member in archive.infolist():
                 if member.is_dir() or member.filename.rpartition("/")[2].startswith("._"):
                     continue
-                tensor = _tensor(archive, member, target.parent)
+                name = member.filename.removesuffix(".npy")
+                if name == member.filename:
+                    raise ValueError(f"{quoted(name)} is not an array")
+                open_member = partial(archive.open, member)
+                tensor = _tensor(name, open_member, member.file_size, target.parent)
                 if tensors.setdefault(tensor.name, tensor) is not tensor:
                     raise ValueError(f"duplicate array {quoted(tensor.name)}")
             if not any(math.prod(tensor.shape) for tensor in tensors.values()):
@@ -48,13 +54,28 @@ def convert_npz(source: Path, target: Path, num_examples: int | None) -> None:
         ) from None
 
 
-def _tensor(archive: zipfile.ZipFile, member: zipfile.ZipInfo, scratch: Path) -> TensorToWrite:
-    name = member.filename.removesuffix(".npy")
-    if name == member.filename:
-        raise ValueError(f"{quoted(name)} is not an array")
-    with archive.open(member) as file:
+def convert_npy(source: Path, target: Path) -> None:
+    """Write the same array little-endian and in C order. Raises UpdateError if it is invalid."""
+    try:
+        size = source.stat().st_size
+        tensor = _tensor(TENSOR_NAME, lambda: source.open("rb"), size, target.parent)
+    except ValueError as error:
+        raise UpdateError(
+            f"the file {source} is not a valid .npy file ({quoted(str(error))}): save it again"
+        ) from None
+    descr = np.dtype(IN_MEMORY[tensor.dtype]).newbyteorder("<").str
+    header = {"descr": descr, "fortran_order": False, "shape": tuple(tensor.shape)}
+    with target.open("wb") as file:
+        np.lib.format.write_array_header_1_0(file, header)
+        file.writelines(tensor.chunks)
+
+
+def _tensor(
+    name: str, open_array: Callable[[], IO[bytes]], file_size: int, scratch: Path
+) -> TensorToWrite:
+    with open_array() as file:
         shape, _, dtype = _read_header(file)
-        size = member.file_size - file.tell()
+        size = file_size - file.tell()
     if dtype.hasobject:
         raise UpdateError(
             f"array {quoted(name)} holds pickled Python objects, which are never loaded: pass each "
@@ -67,7 +88,7 @@ def _tensor(archive: zipfile.ZipFile, member: zipfile.ZipInfo, scratch: Path) ->
         )
     if size != byte_length(IN_FILES[dtype.name], shape, name):
         raise ValueError(f"the size of {quoted(name)} does not match its shape")
-    return TensorToWrite(name, IN_FILES[dtype.name], shape, _chunks(archive, member, scratch))
+    return TensorToWrite(name, IN_FILES[dtype.name], shape, _chunks(open_array, scratch))
 
 
 def _read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
@@ -85,10 +106,8 @@ def _read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]
     return header
 
 
-def _chunks(
-    archive: zipfile.ZipFile, member: zipfile.ZipInfo, scratch: Path
-) -> Iterator[memoryview]:
-    with archive.open(member) as file:
+def _chunks(open_array: Callable[[], IO[bytes]], scratch: Path) -> Iterator[memoryview]:
+    with open_array() as file:
         shape, is_fortran, dtype = _read_header(file)
         if not is_fortran or not math.prod(shape):
             while block := file.read(_CHUNK_BYTES):
