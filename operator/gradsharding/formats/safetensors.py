@@ -38,6 +38,11 @@ PYTORCH = {"format": "pt"}
 
 _PREFIX = 8
 
+_OTHER_FORMATS = {
+    b"\x89HDF\r\n\x1a\n": "in HDF5 format, as Keras's .h5 files are",
+    b"PK\x03\x04": "a zip archive, as .keras, .npz and .pt files are",
+}
+
 
 def write(tensors: Iterable[Entry], metadata: Mapping[str, str]) -> bytes:
     """Serialize a header, padded with spaces to a multiple of 8 bytes to align the data."""
@@ -78,9 +83,11 @@ def header_length(first: bytes, object_size: int, limit: int) -> int:
     """
     if len(first) < _PREFIX:
         raise UpdateError(f"the file is too small for a safetensors header: {object_size} bytes")
-    return check_header_length(
-        _PREFIX + int.from_bytes(first[:_PREFIX], "little"), object_size, limit
-    )
+    length = _PREFIX + int.from_bytes(first[:_PREFIX], "little")
+    for magic, description in _OTHER_FORMATS.items():
+        if length > object_size and first[: len(magic)] == magic:
+            raise UpdateError(f"the file is {description}: save the weights as safetensors")
+    return check_header_length(length, object_size, limit)
 
 
 def parse(header: bytes, object_size: int) -> UpdateHeader:

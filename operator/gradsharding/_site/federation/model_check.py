@@ -17,6 +17,7 @@ from gradsharding.formats.differences import difference, lacking, unrelated
 from gradsharding.formats.metadata.content import is_marked_deltas, marked_content, wrong_content
 from gradsharding.formats.metadata.num_examples import (
     NUM_EXAMPLES_OBJECT_METADATA,
+    PLAN_TAG,
     read_num_examples,
 )
 from gradsharding.formats.metadata.preparation import without_local_labels
@@ -144,7 +145,8 @@ def _validate(
         check_selected(tensors)
     if rules.max_num_examples is not None:
         given = {} if num_examples is None else {NUM_EXAMPLES_OBJECT_METADATA: str(num_examples)}
-        read_num_examples(update.metadata, given, max_count=rules.max_num_examples)
+        plan = None if model is None else model.metadata.get(PLAN_TAG)
+        read_num_examples(update.metadata, given, max_count=rules.max_num_examples, model_plan=plan)
     wrong = _wrong_content(update, pointer)
     model_config.marked_meaning(update.metadata)
     if not rules.checks_model:

@@ -15,7 +15,7 @@ from gradsharding._coordinator.planning.inputs.layout import (
 )
 from gradsharding._coordinator.planning.inputs.participant import UpdateObject
 from gradsharding._coordinator.planning.inputs.secure import locate_words
-from gradsharding._coordinator.planning.outputs.output_header import PLAN_TAG, output_metadata
+from gradsharding._coordinator.planning.outputs.output_header import output_metadata
 from gradsharding._coordinator.planning.outputs.split import OutputFile, index_text
 from gradsharding._coordinator.rounds.collection.update_reader import UpdateReader
 from gradsharding._shared.store import Bucket, ObjectInfo
@@ -28,6 +28,7 @@ from gradsharding.formats import MODEL_HEADER_LIMIT, UpdateHeader, format_of, sa
 from gradsharding.formats.checkpoint import digest, joined, parse_index
 from gradsharding.formats.metadata.content import without_integers
 from gradsharding.formats.metadata.encoding import as_update
+from gradsharding.formats.metadata.num_examples import PLAN_TAG
 from gradsharding_reducer.task import DTYPES, Extent, Run
 
 Read = Callable[[Run], bytes]

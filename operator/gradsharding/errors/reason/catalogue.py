@@ -214,8 +214,9 @@ class Reason(StrEnum):
         "A boolean tensor differs between updates.",
         "Send the same values from every client, or omit the tensor.")
     QUANTIZED_DISAGREES = "QuantizedDisagrees", failure(
-        "No majority of the updates shares the same quantized weights.",
-        "Keep quantized weights frozen and train adapters, or dequantize them before saving.")
+        "No majority of the updates shares the same quantized weights, or the same `indices`, `ids` or `classes_`.",
+        "Keep quantized weights frozen and train adapters, or dequantize them before saving. "
+        "Give all sites the same identifiers, or exclude them.")
     OVERFLOW = "Overflow", failure(
         "A sum of F64 values overflowed.", "Scale the updates down, or send F32.")
     OUTPUT_EXISTS = (

@@ -19,6 +19,9 @@ OUTPUT_NUM_EXAMPLES = "gradsharding.num_examples"
 """Metadata key of the participants' total weight in an output. It lets the output serve unchanged
 as an update in hierarchical aggregation."""
 
+PLAN_TAG = "gradsharding.plan"
+"""Metadata key that identifies the plan that produced an output."""
+
 NUM_EXAMPLES_OBJECT_METADATA = "num-examples"
 """S3 metadata key of the weight. Proxies drop HTTP headers with underscores, hence the hyphen."""
 
@@ -59,23 +62,45 @@ def same_weight(first: str, second: str) -> bool:
     return (_parse_weight(first) or first) == (_parse_weight(second) or second)
 
 
+def states_zero(in_file: Mapping[str, str], on_object: Mapping[str, str]) -> bool:
+    """Check whether an update's own number is 0, wherever it states one."""
+    texts = _own_texts(in_file, on_object)
+    return bool(texts) and all(re.fullmatch(r"0+(\.0+)?", text) for text in texts)
+
+
+def _own_texts(in_file: Mapping[str, str], on_object: Mapping[str, str]) -> list[str]:
+    own = in_file.get(NUM_EXAMPLES), on_object.get(NUM_EXAMPLES_OBJECT_METADATA)
+    return [text for text in own if text is not None]
+
+
 def read_num_examples(
     in_file: Mapping[str, str],
     on_object: Mapping[str, str],
     *,
     required: bool = True,
     max_count: int = MAX_WEIGHT,
+    model_plan: str | None = None,
 ) -> int | None:
     """Read the weight from the file's metadata and the S3 object's metadata.
+
+    An output's total counts as its weight, unless its plan is ``model_plan``, that of the round's
+    model. Such a file is the site's download, perhaps with other values.
 
     Raises UpdateError if the two conflict or, when ``required``, if the weight is missing, invalid
     or above ``max_count``.
     """
-    own = in_file.get(NUM_EXAMPLES), on_object.get(NUM_EXAMPLES_OBJECT_METADATA)
-    texts = [text for text in own if text is not None]
+    texts = _own_texts(in_file, on_object)
+    is_download = model_plan is not None and in_file.get(PLAN_TAG) == model_plan
     # A client may have kept the base model's total weight, so its own value takes precedence.
     if not texts and OUTPUT_NUM_EXAMPLES in in_file:
-        texts = [in_file[OUTPUT_NUM_EXAMPLES]]
+        total = in_file[OUTPUT_NUM_EXAMPLES]
+        if is_download and required:
+            raise UpdateError(
+                f"num_examples is missing: the file's {quoted(total)} is the total of all sites, "
+                "from the header of the model that it was made from. Send the trained weights "
+                "with this site's own num_examples in the safetensors __metadata__"
+            )
+        texts = [] if is_download else [total]
     if texts and not same_weight(texts[0], texts[-1]):
         raise UpdateError(
             f"conflicting num_examples: {quoted(texts[0])} in __metadata__ but {quoted(texts[1])} "

@@ -83,7 +83,7 @@ class TensorLayout:
     statistics: frozenset[str] = frozenset()
     """Names of the aggregated floating-point tensors that are normalization statistics."""
     quantized: frozenset[str] = frozenset()
-    """Names of the aggregated tensors that are quantized weights or their state."""
+    """Names of the tensors that are only compared: quantized weights, their state, and identifiers."""
 
     @staticmethod
     def of(kinds: Iterable[tuple[str, str, tuple[int, ...]]]) -> TensorLayout:
@@ -117,6 +117,15 @@ class TensorLayout:
         named = tensor_roles.statistics((tensor.name for tensor in self.tensors), buffers)
         floats = {tensor.name for tensor in self.combined if has_state(tensor.dtype)}
         return replace(self, statistics=(named & floats) - packed, quantized=packed)
+
+    def with_identifiers(self) -> TensorLayout:
+        """Mark the tensors of labels and indices, which must be equal as quantized ones must."""
+        names = {
+            tensor.name
+            for tensor in self.combined
+            if tensor_roles.is_identifier(tensor.name, tensor.dtype)
+        }
+        return replace(self, quantized=self.quantized | names)
 
     @property
     def whole(self) -> TensorLayout:

@@ -4,10 +4,7 @@ from collections.abc import Mapping
 
 from gradsharding._coordinator.planning.inputs.layout import TensorLayout
 from gradsharding.formats import safetensors
-from gradsharding.formats.metadata.num_examples import OUTPUT_NUM_EXAMPLES
-
-PLAN_TAG = "gradsharding.plan"
-"""Metadata key that identifies the plan that produced an output."""
+from gradsharding.formats.metadata.num_examples import OUTPUT_NUM_EXAMPLES, PLAN_TAG
 
 
 def output_metadata(tag: str, num_examples: int) -> dict[str, str]:

@@ -13,7 +13,6 @@ from typing import Any
 
 from gradsharding._coordinator.planning.inputs.layout import Selection, TensorLayout, passthrough
 from gradsharding._coordinator.planning.inputs.participant import UpdateObject
-from gradsharding._coordinator.planning.outputs.output_header import PLAN_TAG
 from gradsharding._coordinator.rounds.collection.candidates import read_meaning
 from gradsharding._coordinator.rounds.collection.collected import Rejection, Update
 from gradsharding._coordinator.rounds.collection.samples import Sample, Sampler
@@ -34,6 +33,7 @@ from gradsharding.formats import (
 from gradsharding.formats.differences import lacking, unrelated
 from gradsharding.formats.metadata.content import is_marked_deltas
 from gradsharding.formats.metadata.encoding import not_a_model
+from gradsharding.formats.metadata.num_examples import PLAN_TAG
 from gradsharding.formats.model_config import (
     CONFIG_FILES,
     HEAD_FIELDS,
@@ -180,7 +180,12 @@ class ExpectedModel:
     @property
     def is_output(self) -> bool:
         """Whether a round wrote the model."""
-        return self.header is not None and PLAN_TAG in self.header.metadata
+        return self.plan is not None
+
+    @property
+    def plan(self) -> str | None:
+        """The tag of the plan that wrote the model, if a round did."""
+        return None if self.header is None else self.header.metadata.get(PLAN_TAG)
 
     def _selected(self, header: UpdateHeader) -> Sequence[TensorEntry]:
         return header.tensors if self._selection is None else self._selection.of(header.tensors)

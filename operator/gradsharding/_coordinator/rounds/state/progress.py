@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from gradsharding._coordinator.planning.inputs.layout import Tensor
 from gradsharding._coordinator.planning.inputs.participant import ExcludedUpdate
 from gradsharding._coordinator.planning.outputs.parts import PlannedPart
 from gradsharding._coordinator.planning.plan import Plan
@@ -18,6 +19,7 @@ from gradsharding._coordinator.planning.sizing.memory import MAX_PARTS
 from gradsharding._coordinator.rounds.state import custom_faults
 from gradsharding.api.fields import describe_value
 from gradsharding.errors.reason import Reason
+from gradsharding.formats.tensor_roles import is_identifier
 from gradsharding_reducer.task import DTYPES, BadKind, FaultKind, PartResult, ReduceResult
 
 BAD_VALUE_DESCRIPTIONS = {
@@ -38,6 +40,10 @@ COUNTED: tuple[tuple[float, ...], ...] = ((),)
 because a record could contain an equal value."""
 
 REMEDY = "keep quantized weights frozen and train adapters, or dequantize them before saving"
+IDENTIFIER_REMEDY = (
+    "give all sites the same labels or indices, exclude the tensor in spec.updates.tensors, "
+    "or rename it if it holds counts"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +199,13 @@ def first_missing(
     return tuple(run)
 
 
+def _compared(tensor: Tensor) -> tuple[str, str]:
+    """Describe the values of a tensor that must be equal in all updates, and the way out."""
+    if is_identifier(tensor.name, tensor.dtype):
+        return "identifiers", IDENTIFIER_REMEDY
+    return "quantized weights", REMEDY
+
+
 def bad_updates(plan: Plan, bad: Mapping[int, tuple[int, BadKind]]) -> tuple[ExcludedUpdate, ...]:
     """List the updates to exclude, each with the location of its first bad value.
 
@@ -210,9 +223,11 @@ def bad_updates(plan: Plan, bad: Mapping[int, tuple[int, BadKind]]) -> tuple[Exc
         participant = plan.sources[index]
         if kind is BadKind.QUANTIZED_DIFFERS:
             others = "the base model" if plan.base_model else "most updates"
+            tensor = plan.layout.tensor_at(offset)
+            what, remedy = _compared(tensor)
             reason = (
-                f"has quantized weights that differ from those of {others}, from tensor "
-                f"{describe_value(plan.layout.tensor_at(offset).name)} on: {REMEDY}"
+                f"has {what} that differ from those of {others}, from tensor "
+                f"{describe_value(tensor.name)} on: {remedy}"
             )
         else:
             tensor = plan.layout.tensor_at(offset)
@@ -291,11 +306,12 @@ def fault_message(
             ),
         )
     if kind is FaultKind.QUANTIZED_DISAGREES:
+        what, remedy = _compared(plan.layout.tensor_at(offset))
         return (
             Reason.QUANTIZED_DISAGREES,
             (
-                f"the updates disagree in {where}, quantized weights cannot be averaged, and no "
-                f"majority has the same ones: {REMEDY}"
+                f"the updates disagree in {where}, {what} cannot be averaged, and no "
+                f"majority has the same ones: {remedy}"
             ),
         )
     if kind is FaultKind.BOOL_DISAGREES:

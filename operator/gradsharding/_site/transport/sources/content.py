@@ -366,8 +366,8 @@ def weight_metadata(
         UpdateError: The number is not a valid weight, or conflicts with the one in the file.
     """
     given = {} if num_examples is None else {NUM_EXAMPLES_OBJECT_METADATA: str(num_examples)}
-    number = read_num_examples(in_file, given, required=weighted)
-    # A file that was a round's output carries that round's count, which this client's overrides.
-    if NUM_EXAMPLES in in_file or read_num_examples(in_file, {}, required=False) == number:
+    read_num_examples(in_file, given, required=weighted)
+    # An output's total is no substitute, even if it is equal: a round ignores that of its own model.
+    if NUM_EXAMPLES in in_file:
         return {}
     return given

@@ -161,10 +161,20 @@ def test_forwarded_output_keeps_its_weight(embedded, issue_urls, key, tmp_path):
     file = tmp_path / "output.safetensors"
     metadata = {"gradsharding.num_examples": "812"}
     safetensors.numpy.save_file({"w": np.ones(3)}, file, metadata=metadata)
-    upload(file, access(issue_urls()), key, num_examples=812)
+    upload(file, access(issue_urls()), key)
     assert bucket.get(key) == file.read_bytes()
+    upload(file, access(issue_urls()), key, num_examples=812, replace=True)
+    assert metadata_in(bucket.get(key)) == {**metadata, "num_examples": "812"}
     upload(file, access(issue_urls()), key, num_examples=7, replace=True)
     assert metadata_in(bucket.get(key)) == {**metadata, "num_examples": "7"}
+
+
+def test_npy_in_fortran_order_is_uploaded(embedded, issue_urls, key, tmp_path):
+    bucket, _ = embedded
+    values = np.arange(6.0).reshape(2, 3)
+    np.save(tmp_path / "coef.npy", np.asfortranarray(values))
+    upload(tmp_path / "coef.npy", access(issue_urls()), key, num_examples=3)
+    np.testing.assert_equal(safetensors.numpy.load(bucket.get(key)), {"array": values})
 
 
 def test_expired_urls_are_reported(embedded, folder, key):

@@ -214,10 +214,8 @@ def test_npy_weight_comes_from_object_metadata(bucket):
             (bad, None, None, "decimal integer")
             for bad in (
                 "",
-                "0",
                 "-1",
                 "1.5",
-                "0.0",
                 "1e3",
                 " 1",
                 "1_0",
@@ -227,7 +225,7 @@ def test_npy_weight_comes_from_object_metadata(bucket):
                 "9" * 5000,
             )
         ),
-        ("0", "0", None, "'0'.*decimal integer"),
+        ("0", "0", None, "sat the round out"),
     ],
 )
 def test_number_of_examples(bucket, in_file, on_object, count, reason):

@@ -3,6 +3,7 @@
 import json
 import math
 
+import numpy as np
 import pytest
 import safetensors.numpy
 from support.counted_updates import (
@@ -172,3 +173,8 @@ def test_metrics_of_a_stale_update_are_not_attributed_to_the_base(bucket, run_ro
     manifest = committed_manifest(bucket, SERIES.output_key(2))
     assert (manifest.metric_means, manifest.partial_coverage) == ({"loss": 1}, {"loss": 0.5})
     verify(bucket, bucket, SERIES.output_key(2))
+
+
+def test_late_count_of_zero_does_not_sit_out_a_later_round(bucket, run_round):
+    bucket.put(key_of("south", 1), safetensors.numpy.save({"w": np.ones(4)}, {"num_examples": "0"}))
+    assert eligible(bucket, 2, 1) == ([], [])
