@@ -6,6 +6,9 @@ import pytest
 from compatibility.client_state import SECOND_UPDATE, take_part
 from compatibility.frozen import load, releases_with
 
+WITHOUT_CHECKSUM = "7756355"
+"""Its copy of the model is downloaded again. Its residual, which nothing could replace, is used."""
+
 
 def restore_folder(saved, folder):
     for name, body in saved["files"].items():
@@ -24,7 +27,8 @@ def test_stored_model_copy_and_residual_are_used(release, has_folder, store, tmp
 
     downloaded = take_part(sys.executable, store, tmp_path, 2)
 
-    assert (downloaded == saved["downloaded"]) == has_folder
+    has_usable_copy = has_folder and release != WITHOUT_CHECKSUM
+    assert (downloaded == saved["downloaded"]) == has_usable_copy
     assert (store.get(SECOND_UPDATE) == saved["update"]) == has_folder
 
 

@@ -13,6 +13,9 @@ from compatibility.superset import restricted
 
 pytestmark = pytest.mark.parametrize("release", releases_with("site-pod.json"))
 
+WITH_OLDER_HASH = "1c6ed214"
+"""Its record no longer matches the update, so the site trains again, to the same model."""
+
 
 @pytest.fixture
 def saved(release):
@@ -41,8 +44,9 @@ def test_launcher_keeps_its_exit_statuses_and_files(saved, folder):
     assert (folder / "state/site.key").resolve() == folder / "site.key"
 
 
-def test_new_pod_uploads_the_update_on_the_volume(saved, folder, store, tmp_path):
-    (folder / "train.py").write_text("raise SystemExit('the site has trained again')")
+def test_new_pod_uploads_the_update_on_the_volume(release, saved, folder, store, tmp_path):
+    if release != WITH_OLDER_HASH:
+        (folder / "train.py").write_text("raise SystemExit('the site has trained again')")
 
     with running(sys.executable, "-m", "gradsharding", "run", tmp_path / "series.yaml") as runner:
         assert join(sys.executable, folder) == 0

@@ -32,7 +32,7 @@ class InvitedSeries(SteppedSeries):
         self._clients = WeakSet()  # a test simulates a site's exit by dropping its client
         self.multipart = None
         self.receipts = ()
-        self.is_certain = None
+        self.is_certain = True
         bucket.store.now = lambda: time.time() + self._passed
         super().__init__(bucket, folder)
         self.invite()

@@ -2,15 +2,14 @@
 
 import hashlib
 import json
-from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 
 from gradsharding._site.federation.participation import UNREADABLE_ETAG
 from gradsharding._site.joining.workspace import Workspace
 from gradsharding._site.model_files.file_errors import retry_if_stale
-from gradsharding._site.model_files.filesystem import remove_path, sha256_of
+from gradsharding._site.model_files.filesystem import remove_path
 from gradsharding._site.model_files.reserved_file import ReservedFile
 from gradsharding._site.transport.sources.checksums import checksum_of
 from gradsharding.api.pointer import Pointer
@@ -33,7 +32,7 @@ class _Record:
     task: list[object]
     name: str
     sha256: str | None
-    """The update's checksum. Only earlier releases computed it with SHA-256."""
+    """The update's ``checksum_of``, despite the name, which stored records have."""
     metrics: dict[str, float]
     unusable: list[str]
     """The ETags that the pointer already listed when the update was trained."""
@@ -41,8 +40,6 @@ class _Record:
     """The ETag of the upload, if that is known."""
     rejected_with: list[object] | None = None
     """The options with which the site's own check rejected the update, if it did."""
-    trainer: str | None = None
-    """Unused. The records of 0.11.0 have it."""
 
 
 class UpdateRecord:
@@ -66,7 +63,7 @@ class UpdateRecord:
             record = _Record(
                 task=self._task(current),
                 name=update.path.name,
-                sha256=retry_if_stale(lambda: _digest(update.path, checksum_of), update.path),
+                sha256=retry_if_stale(lambda: _digest(update.path), update.path),
                 metrics=update.metrics,
                 unusable=list(current.unusable),
             )
@@ -100,8 +97,7 @@ class UpdateRecord:
         if record.rejected_with == options or _may_be_unusable(record, current):
             return None
         path = self._workspace.folder / record.name
-        digests = (_digest(path, hash_file) for hash_file in (checksum_of, sha256_of))
-        if not path.exists() or record.sha256 not in digests:
+        if not path.exists() or record.sha256 != _digest(path):
             return None
         return FinishedUpdate(path, record.metrics)
 
@@ -125,8 +121,9 @@ class UpdateRecord:
     def _read(self) -> _Record | None:
         path = self._file.path
         try:
-            return _Record(**json.loads(retry_if_stale(path.read_bytes, path)))
-        except OSError, ValueError, TypeError:
+            document = json.loads(retry_if_stale(path.read_bytes, path))
+            return _Record(**{field.name: document[field.name] for field in fields(_Record)})
+        except OSError, ValueError, TypeError, KeyError:
             return None
 
     def _write(self, record: _Record) -> None:
@@ -146,10 +143,10 @@ def _may_be_unusable(record: _Record, current: Pointer) -> bool:
     return not set(current.unusable) <= set(record.unusable)
 
 
-def _digest(path: Path, hash_file: Callable[[Path], str | None]) -> str | None:
+def _digest(path: Path) -> str | None:
     """Hash a file, or the names and contents of a folder's files."""
     if not path.is_dir():
-        return hash_file(path)
+        return checksum_of(path)
     files = sorted(file for file in path.rglob("*") if file.is_file())
-    listing = [(file.relative_to(path).as_posix(), hash_file(file)) for file in files]
+    listing = [(file.relative_to(path).as_posix(), checksum_of(file)) for file in files]
     return hashlib.sha256(json.dumps(listing).encode()).hexdigest()

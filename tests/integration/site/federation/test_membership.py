@@ -139,8 +139,7 @@ def test_worse_url_does_not_replace_the_stored_one(series, flaw):
     assert series.stored_url() == original
 
 
-@pytest.mark.parametrize("says", [False, None], ids=["this release", "earlier release"])
-def test_durable_url_outlasts_the_sessions_of_temporary_credentials(series, says, monkeypatch):
+def test_durable_url_outlasts_the_sessions_of_temporary_credentials(series, monkeypatch):
     durable, store = series.stored_url(), series.bucket.store
     claims, session = store.claims, [1]
 
@@ -154,7 +153,7 @@ def test_durable_url_outlasts_the_sessions_of_temporary_credentials(series, says
         return series.renew(url=url).url
 
     monkeypatch.setattr(store, "claims", claims_of_session)
-    series.is_certain = says
+    series.is_certain = False
     for _ in range(2):
         temporary = renew()
         series.client().poll()
@@ -164,7 +163,7 @@ def test_durable_url_outlasts_the_sessions_of_temporary_credentials(series, says
     temporary = renew()
     assert series.client().poll().round == 1
     assert (series.stored_url(), read_urls(series.file).fallback.url) == (temporary, durable)
-    series.is_certain = None
+    series.is_certain = True
     series.pass_time(0.1)
     fresh = series.renew()
     series.client().poll()

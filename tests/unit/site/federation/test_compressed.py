@@ -28,7 +28,7 @@ from support.stepped_series import (
 )
 
 from gradsharding._site.federation.state_folder import StateFolder
-from gradsharding._site.model_files.filesystem import exclusive_lock, sha256_of
+from gradsharding._site.model_files.filesystem import exclusive_lock
 from gradsharding._site.transport.sources.checksums import checksum_of
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli import main
@@ -297,17 +297,12 @@ def test_checksum_of_stored_records_is_stable(tmp_path):
     assert checksum_of(path) == "4e84b01b77994d6a648f1cef7b090f88"
 
 
-@pytest.mark.parametrize("origin", ["download", "patch", "earlier release"])
+@pytest.mark.parametrize("origin", ["download", "patch"])
 def test_upload_never_subtracts_a_damaged_copy(series, client, origin):
     copy = series.state_files()["model.safetensors"]
     if origin == "patch":
         series.close()
         series.download(client)
-    if origin == "earlier release":
-        state = StateFolder(copy.parent)
-        record = state.read("model")
-        del record["checksum"]
-        state.write("model", record | {"parts": [(copy.stat().st_size, sha256_of(copy))]})
     assert series.download(client).bytes_received == 0
     copy.write_bytes(flip(copy.read_bytes()))
     client.upload(series.model, num_examples=1)

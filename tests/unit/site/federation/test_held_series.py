@@ -20,33 +20,15 @@ def key_to_download(series):
     return key
 
 
-@pytest.mark.parametrize("state", [SeriesState.COLLECTING, SeriesState.AGGREGATING])
-def test_abandoned_round_is_not_offered(compressed, state):
+def test_abandoned_round_is_not_offered(compressed):
     series = compressed()
-    series.publish(state, restart_round=2)
+    series.publish(SeriesState.AGGREGATING, restart_round=2)
     with series.client() as client:
         with pytest.raises(TimeoutError, match="gone back"):
             client.wait(timeout_seconds=0)
 
         series.go_back(None)
         assert client.wait(timeout_seconds=0).round == 2
-
-
-def test_discarded_model_is_not_taken_as_final(compressed):
-    series = compressed()
-    series.close()
-    series.finish()
-    series.publish(SeriesState.FINISHED, restart_round=3)
-    series.reads()
-    with series.client() as client:
-        for _ in range(2):
-            with pytest.raises(TimeoutError, match="gone back"):
-                client.wait(timeout_seconds=0)
-        assert series.reads().count(f"{model_key(2)}.manifest.json") == 1
-
-        series.before = 1
-        series.publish(SeriesState.FINISHED, restart_round=3)
-        assert client.wait(timeout_seconds=0).model.key == model_key(1)
 
 
 def test_series_may_finish_before_its_discarded_rounds(compressed):

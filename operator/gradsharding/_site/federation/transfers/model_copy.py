@@ -49,7 +49,9 @@ class ModelCopy:
         self._state = state
         self._on_change = on_change
         self.path = state.path / _FILE
-        self._record = state.read(_RECORD)
+        record = state.read(_RECORD)
+        # A copy that cannot be verified counts as absent, which costs one download.
+        self._record = record if "checksum" in record else {}
         self.bytes_received = 0
 
     @property
@@ -149,11 +151,7 @@ class ModelCopy:
         return checksum.finish().hex()
 
     def _verify(self) -> None:
-        if "checksum" in self._record:
-            is_intact = checksum_of(self.path) == self._record["checksum"]
-        else:  # an earlier release made the copy
-            is_intact = _has_parts(self.path, self._record["parts"])
-        if not is_intact:
+        if checksum_of(self.path) != self._record["checksum"]:
             raise NeedsFullModel(f"the local copy {self.path} is damaged or missing")
 
     def _write(self, version: ModelVersion, checksum: str, checked: str) -> None:
@@ -167,14 +165,6 @@ def _copy_of(done: Downloaded, target: Path) -> Path:
         return shutil.copyfile(done.path, target)
     shards = [done.path / name for name in done.files if name.endswith(".safetensors")]
     return join_shards(done.stored_header, shards, target)
-
-
-def _has_parts(path: Path, parts: Sequence[tuple[int, str]]) -> bool:
-    try:
-        with path.open("rb") as file:
-            return Verifier(parts).finish(file)
-    except FileNotFoundError:
-        return False
 
 
 def _rounds_since(
