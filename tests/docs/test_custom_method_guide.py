@@ -4,10 +4,10 @@ import re
 
 import pytest
 from support.custom_rounds import EXAMPLES
+from support.round_text import load_round
 from support.tutorials import ROOT
 
 from gradsharding._tools.custom_methods.method_file import declare
-from gradsharding.api.spec import load_round
 
 
 @pytest.mark.parametrize("name", ["fednova", "qfedavg"])

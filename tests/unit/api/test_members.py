@@ -6,12 +6,13 @@ import pytest
 import yaml
 from crd.manifests import MINIMAL, keyed, manifest, members, secure
 from crd.series_manifests import MASKED, SERIES
+from support.round_text import load_round
 
 from gradsharding._coordinator.series.records import immutable_fields, settings_of
 from gradsharding._tools.session.resources import read_resource
 from gradsharding.api.members import Member
 from gradsharding.api.series import load_series, parse_series
-from gradsharding.api.spec import load_round, parse_round
+from gradsharding.api.spec import parse_round
 from gradsharding.errors import ResourceError
 from gradsharding.formats import FORMATS
 from gradsharding.formats.names import member_of

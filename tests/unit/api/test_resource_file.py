@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 import yaml
 from support.round_kit import manifest
+from support.round_text import load_round
 from support.series_kit import series
 
 from gradsharding._tools.session.arguments import VARIABLE, secret_for
@@ -15,7 +16,7 @@ from gradsharding._tools.session.resources import read_resource
 from gradsharding._tools.session.store_options import StoreOptions
 from gradsharding.api.files.resource_file import resource_in_mapping, resource_in_yaml
 from gradsharding.api.series import load_series, parse_series
-from gradsharding.api.spec import load_round, parse_round
+from gradsharding.api.spec import parse_round
 from gradsharding.errors import ResourceError, StoreRefused
 
 PASSWORD = "hunter2" * 6

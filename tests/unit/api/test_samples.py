@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
+from support.round_text import load_round
 
-from gradsharding.api.spec import load_round
 from gradsharding_reducer.methods import METHODS
 
 SAMPLES = Path(__file__).parents[3] / "crds/samples"

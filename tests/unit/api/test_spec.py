@@ -29,13 +29,14 @@ from crd.manifests import (
 from crd.rules import read_schema
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.round_text import load_round
 
 from gradsharding.api import validation as names
 from gradsharding.api.custom import MAX_PARAMETERS, MAX_TEXT
 from gradsharding.api.fields import join_or
 from gradsharding.api.files.resource_file import resource_in_yaml
 from gradsharding.api.files.resource_yaml import MAX_CHARACTERS
-from gradsharding.api.spec import RoundSpec, cli_uid, load_round, parse_round
+from gradsharding.api.spec import RoundSpec, cli_uid, parse_round
 from gradsharding.errors import ResourceError
 from gradsharding_reducer import methods as registry
 from gradsharding_reducer.custom.declaration import FILE_NAME, IDENTIFIER, NEEDS, SHA256

@@ -5,10 +5,10 @@ import json
 import pytest
 import yaml
 from support.round_kit import manifest, tensors, upload
+from support.round_text import load_round
 from support.series_kit import fill, series
 
 from gradsharding._tools.session.resources import read_resource
-from gradsharding.api.spec import load_round
 
 
 def with_deadline(written, resource=None):

@@ -10,10 +10,10 @@ from typing import Any
 from gradsharding._shared.store.endpoint import region_warnings
 from gradsharding._tools.session.arguments import UsageError
 from gradsharding.api.fields import describe_value
-from gradsharding.api.files.resource_file import resource_in_mapping, resource_in_yaml
+from gradsharding.api.files.resource_file import resource_in_mapping
 from gradsharding.api.files.resource_yaml import MAX_CHARACTERS, MAX_DEPTH, decoded
 from gradsharding.api.series import KIND as SERIES_KIND
-from gradsharding.api.series import SeriesSpec, parse_series
+from gradsharding.api.series import SeriesSpec, load_resource, parse_series
 from gradsharding.api.spec import RoundSpec, parse_round
 from gradsharding.errors import ResourceError
 
@@ -65,11 +65,7 @@ def _read_and_parse[T: RoundSpec | SeriesSpec](resource: object, parse: Callable
             f"The resource must be a path or a mapping, not {describe_value(resource)}."
         )
     file = Path(os.fsdecode(resource))
-    document, secrets, octal_numbers = resource_in_yaml(read_text(file), str(file))
-    try:
-        return replace(parse(document), secrets=secrets, octal_numbers=octal_numbers)
-    except ResourceError as error:
-        raise ResourceError(f"{file}: {error}") from None
+    return load_resource(read_text(file), str(file), parse)
 
 
 def _plain_copy(value: object, depth: int = 0) -> object:
