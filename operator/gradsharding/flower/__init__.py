@@ -12,6 +12,6 @@ Flower is not a dependency of GradsSharding: install it in the app's environment
 
 from gradsharding.flower.mod import StoreMod
 from gradsharding.flower.strategy import StoreStrategy
-from gradsharding.flower_nvflare import Place
+from gradsharding.flower_nvflare.place import Place
 
 __all__ = ["Place", "StoreMod", "StoreStrategy"]

@@ -7,6 +7,7 @@ from typing import Any
 from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
 from flwr.common.constant import ErrorCode
 
+from gradsharding._site.framework_servers.models import fetch, send, whole_weight
 from gradsharding.errors import GradsShardingError, SettingsError, UpdateError
 from gradsharding.flower.arrays import (
     ARRAYS,
@@ -18,7 +19,7 @@ from gradsharding.flower.arrays import (
     as_record,
     as_tensors,
 )
-from gradsharding.flower_nvflare import Place, fetch, send, whole_weight
+from gradsharding.flower_nvflare.place import Place
 
 _LEGACY_RECORDS = ("fitins.", "evaluateins.")
 _LEGACY_CLIENT = (

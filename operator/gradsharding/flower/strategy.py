@@ -10,6 +10,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr.serverapp.strategy.strategy_utils import validate_message_reply_consistency
 
 from gradsharding._shared.update_key import update_key
+from gradsharding._site.framework_servers.rounds import COMMAND, Rounds
 from gradsharding.errors import ResourceError, RoundFailed
 from gradsharding.flower.arrays import (
     ARRAYS,
@@ -21,7 +22,6 @@ from gradsharding.flower.arrays import (
     as_record,
     as_tensors,
 )
-from gradsharding.flower_nvflare import COMMAND, Rounds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from flwr.serverapp import Grid
     from flwr.serverapp.strategy import Result
 
-    from gradsharding.flower_nvflare import Place
+    from gradsharding.flower_nvflare.place import Place
 
 _log = getLogger("flwr")
 

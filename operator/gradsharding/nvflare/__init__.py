@@ -10,7 +10,7 @@ To run a training script with no server or job, ``import gradsharding.nvflare.cl
 NVFlare is not a dependency of GradsSharding: install it at each site.
 """
 
-from gradsharding.flower_nvflare import Place
+from gradsharding.flower_nvflare.place import Place
 from gradsharding.nvflare.client import StoreFilter
 from gradsharding.nvflare.server import StoreFedAvg
 

@@ -35,9 +35,9 @@ from nvflare.client import init as nvflare_init
 from nvflare.job_config.defs import FilterType
 
 from gradsharding._shared.update_key import update_key
+from gradsharding._site.framework_servers.models import fetch, whole_weight
+from gradsharding._site.framework_servers.models import send as send_update
 from gradsharding.errors import GradsShardingError, SettingsError, UpdateError
-from gradsharding.flower_nvflare import fetch, whole_weight
-from gradsharding.flower_nvflare import send as send_update
 from gradsharding.nvflare.messages import ENTRY, ERROR, MODEL, NAMES, UPDATE, UPDATES
 from gradsharding.nvflare.script import connect
 
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from nvflare.apis.fl_context import FLContext
     from nvflare.apis.shareable import Shareable
 
-    from gradsharding.flower_nvflare import Place
+    from gradsharding.flower_nvflare.place import Place
 
 __all__ = [
     "AnalyticsDataType",

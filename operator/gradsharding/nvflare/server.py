@@ -10,8 +10,9 @@ from nvflare.app_common.aggregators.model_aggregator import ModelAggregator
 from nvflare.app_common.app_constant import AppConstants
 from nvflare.app_common.workflows.fedavg import FedAvg
 
+from gradsharding._site.framework_servers.rounds import COMMAND, Rounds
 from gradsharding.errors import GradsShardingError, ResourceError
-from gradsharding.flower_nvflare import COMMAND, Place, Rounds
+from gradsharding.flower_nvflare.place import Place
 from gradsharding.nvflare.messages import ENTRY, ERROR, MODEL, NAMES, UPDATE, UPDATES
 
 RESULT = "model.json"

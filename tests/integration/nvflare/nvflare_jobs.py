@@ -16,8 +16,8 @@ from nvflare.app_common.app_constant import AppConstants
 from nvflare.job_config.api import FedJob
 from nvflare.job_config.script_runner import FrameworkType, ScriptRunner
 
+from gradsharding._site.framework_servers.rounds import COMMAND, Rounds
 from gradsharding.errors import RoundFailed
-from gradsharding.flower_nvflare import COMMAND, Rounds
 from gradsharding.nvflare import Place, StoreFedAvg, StoreFilter
 from gradsharding.nvflare.server import RoundAggregator
 

@@ -9,15 +9,15 @@ import subprocess
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
+from gradsharding._site.framework_servers.models import fetch, send
+from gradsharding._site.transport.connection.store import Store
 from gradsharding.api.series import KIND, parse_series
 from gradsharding.api.spec import API_VERSION
 from gradsharding.errors import ModelWarning, ResourceError, RoundFailed
 from gradsharding.errors.reason import Reason
 from gradsharding.errors.reason.stored import read_reason
-from gradsharding.flower_nvflare.models import fetch, send
-from gradsharding.flower_nvflare.place import Place
 from gradsharding.formats.unnamed import unnamed_warning
 from gradsharding_reducer.methods import METHODS
 from gradsharding_reducer.methods.custom import Custom
@@ -25,6 +25,18 @@ from gradsharding_reducer.methods.custom import Custom
 COMMAND = ("gradsharding", "run")
 _MAX_ROUNDS = 1_000_000
 _log = logging.getLogger(__name__)
+
+
+class Location(Protocol):
+    """A ``Place``, whose module is a layer above ``_site`` and cannot move."""
+
+    @property
+    def endpoint(self) -> str | None: ...
+    @property
+    def bucket(self) -> str: ...
+    @property
+    def style(self) -> str: ...
+    def open(self) -> Store: ...
 
 
 class Rounds:
@@ -52,7 +64,7 @@ class Rounds:
     def __init__(
         self,
         name: str,
-        place: Place,
+        place: Location,
         folder: str,
         initial_model: str | None,
         aggregation: Mapping[str, Any],

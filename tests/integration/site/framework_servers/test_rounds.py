@@ -7,9 +7,10 @@ import sys
 import numpy as np
 import pytest
 
+from gradsharding._site.framework_servers.models import send
+from gradsharding._site.framework_servers.rounds import Rounds, unnamed_statistics
 from gradsharding.errors import ResourceError
-from gradsharding.flower_nvflare import Place, Rounds, send
-from gradsharding.flower_nvflare.rounds import unnamed_statistics
+from gradsharding.flower_nvflare.place import Place
 from gradsharding_reducer.methods import METHODS, built_in
 
 
