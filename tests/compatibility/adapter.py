@@ -277,3 +277,12 @@ def state_in_notice(body):
     from gradsharding._shared.documents.status_notice import STATE_OF_SIZE
 
     return STATE_OF_SIZE[len(body)]
+
+
+def read_view(body):
+    """Return the ETags that a site finds in its view of a manifest, and the number of updates."""
+    from gradsharding._shared.documents.manifest import Manifest
+
+    view = Manifest.from_json(body)
+    objects = [view.output, *view.participants]
+    return {found.key: found.etag for found in objects if found.etag}, view.update_count

@@ -8,7 +8,7 @@ import json
 import shutil
 
 from compatibility.frozen import ROOT
-from compatibility.trial import ON_FIXED_PORT, files_in, run_python
+from compatibility.trial import files_in, run_python
 
 APP = "tests/integration/site/flower_apps/messages"
 # Flower would report each run to its makers, and bytecode does not belong in a recording.
@@ -29,7 +29,7 @@ def record(release):
     folder = release.scratch / "flower"
     shutil.copytree(release.root / APP, folder / "app")
     python = release.interpreter("flower-env", libraries=ROOT / ".venv-flower")
-    run_python(python, folder, "-c", ON_FIXED_PORT, *arguments(2), **VARIABLES)
+    run_python(python, folder, "-m", "gradsharding", *arguments(2), **VARIABLES)
     files = files_in(folder)
     run_python(python, folder, "-m", "gradsharding", *arguments(3), **VARIABLES)
     return {"files": files, "result": json.loads((folder / "result.json").read_text())}

@@ -2,7 +2,7 @@
 
 import sys
 
-from compatibility.trial import FINAL_MODEL, FIX_PORT, files_in, run_python
+from compatibility.trial import FINAL_MODEL, files_in, run_python
 
 PROGRAM = """
 import sys
@@ -54,10 +54,6 @@ if __name__ == "__main__":
         workers=1,
     )
 """
-ON_FIXED_PORT = f"""{FIX_PORT}
-import runpy
-runpy.run_path("study.py", run_name="__main__")
-"""
 
 
 def resume(python, folder):
@@ -70,7 +66,7 @@ def record(release):
     folder = release.scratch / "notebook"
     folder.mkdir()
     (folder / "study.py").write_text(PROGRAM)
-    run_python(release.python, folder, "-c", ON_FIXED_PORT, "2")
+    run_python(release.python, folder, "study.py", "2")
     files = files_in(folder)
     warnings = resume(release.python, folder)
     assert not warnings, warnings

@@ -1,6 +1,6 @@
-"""The folder of a ``simulate`` that has gone back once, with the files of its embedded store.
+"""The folder of a ``simulate`` that has gone back once, with the files of its store.
 
-The store's credentials are made for the recording and protect nothing.
+Up to 0.11.0, that store was a server. Its credentials were made for the recording and protect nothing.
 """
 
 import os
@@ -10,17 +10,6 @@ from pathlib import Path
 from compatibility.federations import PATIENCE
 from compatibility.scenarios import update
 
-# A trial needs its port again, so record it on one that no other test's store can draw.
-FIX_PORT = """
-from gradsharding._shared.store.embedded import EmbeddedStore
-start = EmbeddedStore.start
-EmbeddedStore.start = lambda directory, port, **options: start(directory, 10101, **options)
-"""
-ON_FIXED_PORT = f"""{FIX_PORT}
-import sys
-from gradsharding.cli import main
-sys.exit(main())
-"""
 # A needless reset changes the model, so the result also shows whether the site kept its records.
 TRAINER = """
 import json, os, pathlib
@@ -35,10 +24,11 @@ save_update(trained, os.environ["GRADSHARDING_UPDATE"], num_examples=1)
 FINAL_MODEL = "trial/model.safetensors"
 
 
-def simulate(python, folder, rounds, program=("-m", "gradsharding")):
+def simulate(python, folder, rounds):
     """Start or resume the trial in ``folder``, and run it to its end."""
     options = ["--sites", "2", "--rounds", str(rounds), "--exec", "python train.py"]
-    return run_python(python, folder, *program, "simulate", "initial.safetensors", *options)
+    command = ["-m", "gradsharding", "simulate", "initial.safetensors"]
+    return run_python(python, folder, *command, *options)
 
 
 def run_python(python, folder, *arguments, **variables):
@@ -76,7 +66,7 @@ def record(release):
     folder.mkdir()
     (folder / "initial.safetensors").write_bytes(update(9))
     (folder / "train.py").write_text(TRAINER)
-    simulate(release.python, folder, 2, program=("-c", ON_FIXED_PORT))
+    simulate(release.python, folder, 2)
     with (folder / "trial/series.yaml").open("a") as file:
         file.write("  discardedRounds: [2]\n  trainerSettings: {step: 4}\n")
     simulate(release.python, folder, 3)

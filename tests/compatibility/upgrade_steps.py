@@ -4,15 +4,8 @@ from compatibility.superset import breaks
 
 # Parts of the reported lines. A user who meets one finds it in the changelog's upgrade steps.
 ANNOUNCED = (
-    "init/options/--keep-updates/default",
     "/options/--python/enum: 3.12 was removed",
     "/options/--python/enum: 3.13 was removed",
-    ".spec.best.mode/default",
-    "Federation/methods/look:",
-    "/gradsharding.errors/ManifestError:",
-    "/bases: ManifestError was removed",
-    "/gradsharding.demo.training:",
-    "/gradsharding.store.embedded:",
 )
 
 

@@ -1,4 +1,4 @@
-"""A site that packs its texts trains beside one of 0.11.0, which counts the packed sequences."""
+"""A site that packs its texts has the same weight as one of the last release."""
 
 import json
 import os
@@ -28,23 +28,22 @@ from gradsharding.training import federate
 print(gradsharding.__file__)
 words = Tokenizer(models.WordLevel({"end": 0, "word": 1}, unk_token="end"))
 words.pre_tokenizer = pre_tokenizers.Whitespace()
-for arguments in json.loads(sys.argv[1]):
-    trainer = SFTTrainer(
-        tiny_gpt2(),
-        SFTConfig("output", **SETTINGS, bf16=False, max_length=64, packing=True),
-        train_dataset=Dataset.from_dict({"text": ["word word word"] * 64}),
-        processing_class=PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end"),
-    )
-    federate(trainer, steps=1, **arguments)
-    trainer.train()
+trainer = SFTTrainer(
+    tiny_gpt2(),
+    SFTConfig("output", **SETTINGS, bf16=False, max_length=64, packing=True),
+    train_dataset=Dataset.from_dict({"text": ["word word word"] * 64}),
+    processing_class=PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end"),
+)
+federate(trainer, steps=1, **json.loads(sys.argv[1]))
+trainer.train()
 """
 
 
-def run_site(folder, runs, *paths):
-    """Call ``federate`` with each of the arguments in ``runs``, and return the output."""
+def run_site(folder, arguments, *paths):
+    """Call ``federate`` with these arguments, and return the output."""
     search_path = os.pathsep.join(map(str, [*paths, TESTS, os.environ["PYTHONPATH"]]))
     done = subprocess.run(
-        [sys.executable, "-c", SCRIPT, json.dumps(runs)],
+        [sys.executable, "-c", SCRIPT, json.dumps(arguments)],
         cwd=folder,
         env=os.environ | {"PYTHONPATH": search_path},
         stdout=subprocess.PIPE,
@@ -63,28 +62,18 @@ def weight_of(series, name):
     return int(json.loads(body[8 : 8 + size])["__metadata__"]["num_examples"])
 
 
-def test_earlier_unit_is_reported_until_that_site_passes_num_examples(seaweedfs, tmp_path):
+def test_both_releases_count_the_texts(seaweedfs, tmp_path):
     release = export(tmp_path / "release", "operator", "reducer_image")
     paths = {"new": [], "old": [release / "operator", release / "reducer_image"]}
 
-    def start(name):
-        (tmp_path / name).mkdir()
-        return LiveSeries(seaweedfs, tmp_path / name, tiny_gpt2(), list(paths), 1)
-
-    with start("unchanged") as unchanged, start("corrected") as corrected:
+    with LiveSeries(seaweedfs, tmp_path, tiny_gpt2(), list(paths), 1) as series:
 
         def take_part(name):
-            remedy = {"num_examples": 64} if name == "old" else {}
-            runs = [unchanged.arguments(name), corrected.arguments(name) | remedy]
-            return run_site(tmp_path, runs, *paths[name])
+            return run_site(tmp_path, series.arguments(name), *paths[name])
 
-        outputs = unchanged.run_sites(take_part)
+        outputs = series.run_sites(take_part)
 
         assert str(release) in outputs["old"]
         assert str(release) not in outputs["new"]
-        assert [weight_of(unchanged, name) for name in paths] == [64, 4]
-        (warning,) = unchanged.wait().warnings
-        assert warning.code == "ConfigMismatch"
-        assert "num_examples" in warning.message
-        assert [weight_of(corrected, name) for name in paths] == [64, 64]
-        assert corrected.wait().warnings == ()
+        assert [weight_of(series, name) for name in paths] == [64, 64]
+        assert series.wait().warnings == ()

@@ -1,4 +1,4 @@
-"""The operator finishes a series that the last release began, whatever a new one would refuse."""
+"""The operator finishes a series that a release began, whatever a new one would refuse."""
 
 import json
 
@@ -12,6 +12,11 @@ from support.operator_series import FEDAVG, Training
 RECORDING = "federations/late.json"
 
 
+def test_oldest_recording_lacks_what_a_new_series_needs():
+    resource = json.loads(load(releases_with(RECORDING)[0], RECORDING)["resource"])
+    assert "mode" not in resource["spec"]["best"]
+
+
 @pytest.mark.parametrize("release", releases_with(RECORDING))
 def test_recorded_series_finishes_with_the_same_model(release, world, eager):
     saved = load(release, RECORDING)
@@ -22,7 +27,6 @@ def test_recorded_series_finishes_with_the_same_model(release, world, eager):
             body = as_of_now(body, saved, world.bucket.origin)
         world.store.write("federation", key, body, found["etag"], found["metadata"])
     resource = json.loads(saved["resource"])
-    assert "mode" not in resource["spec"]["best"]
     assert "onSilentMembers" not in resource["spec"]
     resource["spec"]["template"]["store"] = FEDAVG["store"]
     resource["spec"]["evaluation"]["deadlineSeconds"] = 1  # no site is there to score
