@@ -228,6 +228,14 @@ class Wakes(Protocol):
 
 
 @runtime_checkable
+class BillsWakes(Protocol):
+    """A platform that bills for its wakes, which count in a round's cost but are no attempts."""
+
+    billed_wakes: list[int]
+    """The billed milliseconds of each wake that has run."""
+
+
+@runtime_checkable
 class ChecksEarly(Protocol):
     """A platform that a series can check before its sites train."""
 

@@ -7,6 +7,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING
 
 from gradsharding._coordinator.platforms.aws_lambda.clients import SharedClients
+from gradsharding._coordinator.platforms.aws_lambda.waking import WakeGate
 from gradsharding.errors import RoundFailed
 from gradsharding.errors.reason import Reason
 
@@ -25,6 +26,7 @@ class CallableFunctions:
     allowed: tuple[str, ...]
     profile: str | None = None
     clients: SharedClients = field(default_factory=SharedClients, compare=False, repr=False)
+    wakes: WakeGate = field(default_factory=WakeGate, compare=False, repr=False)
 
 
 def build_lambda(spec: RoundSpec, host: PlatformHost) -> Platform:
@@ -48,5 +50,9 @@ def build_lambda(spec: RoundSpec, host: PlatformHost) -> Platform:
         )
     region = function.region or region_of(name) or spec.store.region
     return LambdaPlatform(
-        function.function_name, region, profile=offered.profile, clients=offered.clients
+        function.function_name,
+        region,
+        profile=offered.profile,
+        clients=offered.clients,
+        wakes=offered.wakes,
     )

@@ -127,6 +127,7 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
     time and are counted in ``estimated_calls``. Functions count their own reads. Other S3 requests
     are derived from what was written, with the planner's constants for clients, readers and the
     operator. The total is priced for both x86_64 and arm64, and excludes ``usd_egress``.
+    A round that is ending adds ``wakes`` to its document: the billed milliseconds of each.
     """
     # An attempt known only from its shard record has no platform, but a round uses only one.
     ran = [
@@ -145,6 +146,9 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
         attempt.get("billed_ms", 0) / 1e3 or max(0.0, attempt["finished"] - attempt["started"])
         for attempt in ran
     )
+    wakes = document.get("wakes", ())
+    seconds += sum(wakes) / 1e3
+    calls = len(ran) + len(wakes)
     gb_seconds = seconds * memory_mib / 1024
     plan = document.get("plan") or {}
     state = document.get("state", ())
@@ -186,12 +190,13 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
     )
     puts = operator.puts + updates.puts + parts + len(ran)
     store = gets * PRICES.get + puts * PRICES.put
-    usd = {arch: function_usd(gb_seconds, len(ran), arch) + store for arch in ("x86_64", "arm64")}
+    usd = {arch: function_usd(gb_seconds, calls, arch) + store for arch in ("x86_64", "arm64")}
     return {
         "memory_mb": memory_mib,
         "billed_seconds": round(seconds, 3),
         "gb_seconds": round(gb_seconds, 6),
-        "calls": len(ran),
+        "calls": calls,
+        **({"wakes": len(wakes)} if wakes else {}),
         "estimated_calls": sum(not attempt.get("billed_ms", 0) for attempt in ran),
         "gets": gets,
         "puts": puts,

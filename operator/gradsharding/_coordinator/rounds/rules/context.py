@@ -120,6 +120,11 @@ def all_calls(context: Context, observation: Observation, plan: Plan) -> tuple[A
     return all_attempts([*stored, *observation.calls.attempts], results)
 
 
+def price_with_wakes(context: Context, observation: Observation) -> Price:
+    """Return the round's pricing, with the wakes that no manifest lists."""
+    return lambda document: context.price({**document, "wakes": observation.calls.wakes})
+
+
 def fail(
     context: Context,
     observation: Observation,
@@ -144,7 +149,8 @@ def fail(
         participation = participation_of(stored[0], drop)
         attempts = all_calls(context, observation, stored[0])
         memory_mib = context.spec.function.memory_mib
-        cost = context.price(failed_manifest(stored[0], participation, attempts, memory_mib))
+        price = price_with_wakes(context, observation)
+        cost = price(failed_manifest(stored[0], participation, attempts, memory_mib))
         if cost:
             participation["cost"] = cost
     participation |= context.describe_secure(stored[0] if stored else None)

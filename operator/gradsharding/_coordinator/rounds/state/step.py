@@ -57,6 +57,8 @@ class Calls:
     attempts: tuple[Attempt, ...] = ()
     results: Mapping[int, ReduceResult] = field(default_factory=dict)
     """The last response of each shard, which saves reading a record with the same content."""
+    wakes: tuple[int, ...] = ()
+    """The billed milliseconds of each invocation that only started a function."""
 
 
 class Intent(Enum):
