@@ -6,6 +6,7 @@ Importing this module raises SetupError unless a fitting Flower is installed.
 import inspect
 import os
 import time
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -214,7 +215,8 @@ def _replacing(owner: type, name: str, callback: Callable[[Any, Config], Any]) -
     original = getattr(owner, name)
 
     def replacement(instance: object, /, *arguments: object, **keywords: object) -> Any:
-        bound = inspect.signature(original).bind(instance, *arguments, **keywords)
+        signature = inspect.signature(original, annotation_format=Format.FORWARDREF)
+        bound = signature.bind(instance, *arguments, **keywords)
         bound.apply_defaults()
         return callback(instance, bound.arguments)
 

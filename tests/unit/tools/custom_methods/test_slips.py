@@ -127,3 +127,10 @@ def test_check_ends_in_any_thread_although_a_median_never_converges(tmp_path, ar
         tracer = thread.submit(sys.gettrace).result()
         assert len(thread.submit(slips_of, path, seconds=0.5).result()) == count
         assert thread.submit(sys.gettrace).result() is tracer
+
+
+def test_annotations_need_not_be_defined(tmp_path):
+    reference = one_liner(tmp_path, "shares: Array, *, rate: Rate = 1.0", "return shares @ deltas")
+    assert slips_of(reference, {"rate": 2.0}) == ()
+    path, declared = declare(reference, {})
+    assert load(declared, path)(np.eye(2), shares=np.ones(2)).tolist() == [1, 1]
