@@ -30,14 +30,14 @@ from pathlib import Path
 
 MISSING_ON_MACOS = {
     os: "fdatasync posix_fallocate posix_fadvise sched_getaffinity memfd_create pidfd_open pipe2 "
-    "sched_setaffinity waitid O_TMPFILE O_DIRECT",
+    "sched_setaffinity O_TMPFILE O_DIRECT",
     select: "epoll POLLRDHUP",
     mmap: "MADV_HUGEPAGE MAP_POPULATE",
     socket: "TCP_KEEPIDLE TCP_CORK TCP_QUICKACK TCP_USER_TIMEOUT",
 }
 ALSO_MISSING_ON_WINDOWS = {
     os: "pread pwrite preadv pwritev readv writev sendfile fchmod fchown chown getuid geteuid getgid "
-    "getpgid killpg setsid fork register_at_fork mkfifo statvfs sysconf lockf sync "
+    "waitid getpgid killpg setsid fork register_at_fork mkfifo statvfs sysconf lockf sync "
     "O_NOFOLLOW O_DIRECTORY O_CLOEXEC O_NONBLOCK O_SYNC",
     signal: "SIGHUP SIGKILL SIGPIPE SIGALRM SIGCHLD SIGQUIT SIGUSR1 SIGUSR2 SIGWINCH alarm setitimer "
     "pthread_sigmask sigwait",
@@ -159,8 +159,7 @@ def simulate(system):
     _remove(MISSING_ON_MACOS)
     tempfile._O_TMPFILE_WORKS = False  # decided on import
     subprocess._CAN_USE_PIDFD_OPEN = False  # likewise
-    if hasattr(os, "process_cpu_count"):  # likewise
-        os.process_cpu_count = os.cpu_count
+    os.process_cpu_count = os.cpu_count  # likewise
     if system == "win32":
         shutil.disk_usage = _disk_usage()
         _remove(ALSO_MISSING_ON_WINDOWS)

@@ -19,9 +19,7 @@ _CALLS_AHEAD_PER_THREAD = 2
 
 def usable_cores() -> int:
     """Count the cores that this process may use. Only Linux reports a restriction."""
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
+    return os.process_cpu_count() or 1
 
 
 def parallel_map[T, R](

@@ -23,18 +23,10 @@ class Source:
 @contextmanager
 def opened_source(path: Path, runtime: Runtime) -> Iterator[Source]:
     """Read a file, or run a trial's store during the block. Raises as ``opened_trial``."""
-    if not is_folder(path):
+    if not path.is_dir():
         yield Source(read_resource(path), runtime)
         return
     from gradsharding.cli.trial_opening import opened_trial
 
     with opened_trial(path, runtime) as (series, trial_runtime):
         yield Source(series, trial_runtime, str(path))
-
-
-def is_folder(path: Path) -> bool:
-    """Whether a path is to be opened as a trial."""
-    try:
-        return path.is_dir()
-    except OSError:
-        return False  # Reading it as a file reports the cause.

@@ -215,23 +215,15 @@ def read_file(file: str | os.PathLike[str]) -> bytes:
 
 def syntax_problem(error: json.JSONDecodeError) -> str:
     """Describe a syntax error and its position, without quoting the text, which holds URLs."""
-    text = error.doc
-    position = error.pos
-    if not text.strip():
+    if not error.doc.strip():
         return "it is empty"
     cause = error.msg.removesuffix(" at").removesuffix(" starting")
     cause = cause[0].lower() + cause[1:]
-    # Before Python 3.13, the parser points at the bracket and does not mention the comma.
-    before = text[:position].rstrip()
-    if before.endswith(",") and text.startswith(("}", "]"), position):
+    if "trailing comma" in cause:
         cause = "trailing comma"
-        position = len(before) - 1
-    elif "trailing comma" in cause:
-        cause = "trailing comma"
-    elif position >= len(text):
+    elif error.pos >= len(error.doc):
         cause = "the file is cut off"
-    at = json.JSONDecodeError(cause, text, position)
-    return f"invalid JSON at line {at.lineno}, column {at.colno}: {cause}"
+    return f"invalid JSON at line {error.lineno}, column {error.colno}: {cause}"
 
 
 def _parse_url_set(document: dict[str, Any]) -> UrlSet:

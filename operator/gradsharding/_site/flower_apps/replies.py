@@ -8,6 +8,7 @@ from typing import Any
 from gradsharding._site.flower_apps import internals
 from gradsharding._site.flower_apps.instructions import KEEPS_ARRAYS, REPLIES
 from gradsharding._site.model_files.filesystem import replacing
+from gradsharding_reducer.presence import exists
 
 Replies = dict[str, Any]
 """The ``RecordDict`` of each site, by the site's name."""
@@ -29,4 +30,4 @@ def keep_reply(reply: Any, kind: str, number: int, site: str) -> None:
 def read_replies(folder: Path, kind: str, number: int, sites: Iterable[str]) -> Replies:
     """Return the replies that these sites have left, in the sites' order."""
     paths = [folder / str(number) / kind / site for site in sites]
-    return {path.name: internals.parse_state(path.read_bytes()) for path in paths if path.exists()}
+    return {path.name: internals.parse_state(path.read_bytes()) for path in paths if exists(path)}

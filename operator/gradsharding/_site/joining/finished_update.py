@@ -13,6 +13,7 @@ from gradsharding._site.model_files.filesystem import remove_path
 from gradsharding._site.model_files.reserved_file import ReservedFile
 from gradsharding._site.transport.sources.checksums import checksum_of
 from gradsharding.api.pointer import Pointer
+from gradsharding_reducer.presence import exists
 
 _RECORD = ".gradsharding-update"
 _RESULT_BYTES = 3 << 10
@@ -97,7 +98,7 @@ class UpdateRecord:
         if record.rejected_with == options or _may_be_unusable(record, current):
             return None
         path = self._workspace.folder / record.name
-        if not path.exists() or record.sha256 != _digest(path):
+        if not exists(path) or record.sha256 != _digest(path):
             return None
         return FinishedUpdate(path, record.metrics)
 

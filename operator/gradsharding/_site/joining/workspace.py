@@ -23,6 +23,7 @@ from gradsharding._site.model_files.filesystem import (
     sha256_of,
 )
 from gradsharding._site.model_files.libraries import library_stem
+from gradsharding_reducer.presence import exists
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -179,7 +180,7 @@ class Workspace:
         marker = self.folder / _TRAINER_SERIES
         # The masks cover only the roster, so a coordinator could give one site another instance.
         instance = (pointer.roster.id if pointer.roster else pointer.instance or "").encode()
-        earlier = marker.read_bytes() if marker.exists() else None
+        earlier = marker.read_bytes() if exists(marker) else None
         if instance and earlier not in (None, instance) and any(folder.glob("*")):
             on_event(TrainerFolderMoved(self._move_aside([folder])))
         folder.mkdir(exist_ok=True)
@@ -193,7 +194,7 @@ class Workspace:
         marker = self.folder / _TRAINED
         instance = (pointer.instance or "").encode()
         with suppress(OSError):  # at worst, a warning is repeated
-            if marker.exists() and marker.read_bytes() == instance:
+            if exists(marker) and marker.read_bytes() == instance:
                 return False
             marker.write_bytes(instance)
         return True

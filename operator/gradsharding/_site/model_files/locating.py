@@ -20,6 +20,7 @@ from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.encoding import check_marked, logical
 from gradsharding.formats.metadata.patch import PATCH
 from gradsharding.formats.names import has_library_name, is_candidate, is_index, is_only_piece
+from gradsharding_reducer.presence import is_file
 
 
 class LocalModel(NamedTuple):
@@ -56,7 +57,7 @@ def locate(path: str | os.PathLike[str], default: Format | None = None) -> Local
 
 def _model_in(folder: Path) -> Path:
     names = sorted(
-        entry.name for entry in folder.iterdir() if is_candidate(entry.name) and entry.is_file()
+        entry.name for entry in folder.iterdir() if is_candidate(entry.name) and is_file(entry)
     )
     if any(map(is_index, names)):
         names = [name for name in names if not is_only_piece(name)]

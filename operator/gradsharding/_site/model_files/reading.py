@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _TILES_PER_READ = 8
 
 _RUN_BUFFER_BYTES = 4096
-"""Python 3.14's default of 128 KiB would also read the other ranks' columns between two runs."""
+"""Python's default of 128 KiB would also read the other ranks' columns between two runs."""
 
 Part = tuple[slice, ...]
 """A box in a tensor: one slice for each dimension, with a start and a stop and without a step."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import secrets
 import time
@@ -67,9 +66,7 @@ def local_parts(target: torch.Tensor, value: torch.Tensor) -> tuple[torch.Tensor
     from torch.distributed.tensor import distribute_tensor
 
     # Each rank has read the file, so it can take its shard without communication.
-    is_recent = "src_data_rank" in inspect.signature(distribute_tensor).parameters
-    options = {"src_data_rank": None} if is_recent else {}
-    shards = distribute_tensor(value, target.device_mesh, target.placements, **options)
+    shards = distribute_tensor(value, target.device_mesh, target.placements, src_data_rank=None)
     return target.to_local(), shards.to_local()
 
 

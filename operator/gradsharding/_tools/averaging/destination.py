@@ -8,6 +8,7 @@ from pathlib import Path
 
 from gradsharding._site.transport.sources.conversion import CONVERTED_SUFFIXES
 from gradsharding._tools.session.arguments import UsageError
+from gradsharding_reducer.presence import exists
 
 
 class LocalDestination:
@@ -44,7 +45,7 @@ class LocalDestination:
 
     def check_free(self, supersedes: Callable[[str], bool]) -> None:
         """Reject an existing output without ``overwrite``, or with a file that would be lost."""
-        if not self.path.exists():
+        if not exists(self.path):
             return
         if not (self.path.is_dir() if self.is_folder else self.path.is_file()):
             kind = "folder" if self.is_folder else "file"

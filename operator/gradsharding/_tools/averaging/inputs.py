@@ -57,6 +57,7 @@ from gradsharding.formats.metadata.pooling import POOLING_CONFIG, POOLING_GLOB
 from gradsharding.formats.model_config import CONFIG_FILES
 from gradsharding.formats.names import INDEX_NAME, incomplete_reason, is_index
 from gradsharding.formats.selection import NOTHING_SELECTED
+from gradsharding_reducer.presence import is_file
 
 UPDATES = "gradsharding-inputs/"
 BASE = "gradsharding-base/"
@@ -251,19 +252,19 @@ class Inputs:
             weights = model.weights
             self._warn(path, model.warnings)
             for name in CONFIG_FILES:
-                if (path / name).is_file():
+                if is_file(path / name):
                     self.bucket.add_file(folder + name, path / name)
             for file in (*path.iterdir(), *path.glob(POOLING_GLOB)):
                 name = file.relative_to(path).as_posix()
-                if _is_compared(name) and file.is_file():
+                if _is_compared(name) and is_file(file):
                     self._files[folder][name] = key = _COMPARED + folder + name
                     self.bucket.add_file(key, file)
-            if not self.has_config and any((path / name).is_file() for name in CONFIGS):
+            if not self.has_config and any(is_file(path / name) for name in CONFIGS):
                 self._add_local_config(path)
         self.weights_names.append(weights.name)
         is_converted = needs_conversion(weights)
         file = split_selection(weights)[0]
-        if not file.is_file():
+        if not is_file(file):
             raise UpdateError("not a regular file" if file.exists() else "no such file or folder")
         self._sources.add(file)
         if is_converted:

@@ -52,8 +52,7 @@ def spell_import(name: str, value: object) -> str | None:
         module = original = value.__name__
         statement = f"import {module}"
     else:
-        # Before NumPy 2.2, a function such as np.sign names no module.
-        module = getattr(value, "__module__", None) or type(value).__module__
+        module = getattr(value, "__module__", None) or ""
         original = getattr(value, "__name__", "")
         statement = f"from {module} import {original}"
         if getattr(sys.modules.get(module), original, None) is not value:

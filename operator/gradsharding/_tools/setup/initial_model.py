@@ -56,6 +56,7 @@ from gradsharding.formats.names import (
     is_config_path,
     weights_stem,
 )
+from gradsharding_reducer.presence import is_file
 
 _LOADED = re.compile(
     r"""(   # transformers, PEFT and quantizers
@@ -187,7 +188,7 @@ def _config_candidates(folder: Path) -> dict[str, Path]:
         for name, path in files_below(folder, _SKIPPED_FOLDER).items()
         if (is_config_path(path.name) or path.suffix == ".py")
         and ".index." not in path.name
-        and path.is_file()
+        and is_file(path)
     }
 
 

@@ -242,15 +242,6 @@ def case_invalid_checkpoints(folder):
     assert_rejected(path, "truncated")
 
 
-def case_old_torch_loads_nothing(folder):
-    path, version = saved(STATE, folder / "a.pt"), torch.__version__
-    torch.__version__ = "2.5.1+cu121"
-    assert_rejected(path, r"2\.5\.1.*torch>=2\.6")
-    torch.__version__ = "2.10.0a0"
-    assert_state(send(path)[0])
-    torch.__version__ = version
-
-
 if __name__ == "__main__":
     cases = {name: case for name, case in globals().items() if name.startswith("case_")}
     for name, case in cases.items():

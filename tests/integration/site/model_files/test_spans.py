@@ -197,5 +197,5 @@ def test_memory_with_the_most_threads_is_a_fraction_of_one_tensor(tmp_path):
     [(1, 10**10, 1), (2, 10**10, 2), (128, 10**10, MAX_THREADS), (128, 10**6, 1), (2, 0, 1)],
 )
 def test_threads_follow_the_usable_cpus_and_the_size(monkeypatch, cpus, elements, threads):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(cpus)), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: cpus)
     assert threads_for(elements) == threads

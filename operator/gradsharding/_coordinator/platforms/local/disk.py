@@ -42,7 +42,7 @@ def no_folder_error(folders: Sequence[Path], function: FunctionSpec) -> RoundFai
 
 def _why_unusable(folder: Path) -> str:
     """Return the end of a sentence about the folder, or an empty string if it is usable."""
-    if not os.path.isdir(folder):  # noqa: PTH112 - Path.is_dir raises if access is denied
+    if not folder.is_dir():
         return "is not a folder"
     if not os.access(folder, os.W_OK | os.X_OK):
         return "is not writable"

@@ -81,11 +81,8 @@ def _closed_at_exit(child: subprocess.Popen[bytes]) -> int:
     readable, writable = os.pipe()
 
     def watch() -> None:
-        if sys.platform == "darwin":  # it has os.waitid only since Python 3.13
-            child.wait()  # the guard keeps the group's ID from being reused
-        else:
-            with contextlib.suppress(ChildProcessError):  # already reaped
-                os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        with contextlib.suppress(ChildProcessError):  # already reaped
+            os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
         os.close(writable)
 
     threading.Thread(target=watch, daemon=True).start()

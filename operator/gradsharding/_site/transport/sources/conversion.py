@@ -1,7 +1,7 @@
 """Convert PyTorch checkpoints and ``.npz`` archives to safetensors on the client.
 
-Rounds never parse pickle. Here it is read only by the restricted loader of PyTorch, and only in
-versions where that loader cannot be made to run code (CVE-2025-32434).
+Rounds never parse pickle. Here it is read only by the restricted loader of PyTorch. The versions
+in which that loader could run code (CVE-2025-32434) do not exist for our Python.
 """
 
 import errno
@@ -34,7 +34,6 @@ SHARD = re.compile(r"[-_][0-9]+[-_]of[-_]0*([2-9]|[1-9][0-9]+)\.", re.IGNORECASE
 
 _FLAT = (".npz", ".npy", PICKLE_INDEX)
 """Suffixes of the converted formats that cannot nest state dicts."""
-_MIN_TORCH = (2, 6)
 _ZIP = b"PK"
 _REORDERED_NPY = re.compile(rb"\x93NUMPY.*?('fortran_order': True|'descr': '>)", re.DOTALL)
 _PICKLE = b"\x80"
@@ -316,19 +315,14 @@ def _check_pytorch_file(path: Path) -> bool:
 
 
 def require_torch(path: Path) -> None:
-    """Raise UpdateError unless the installed PyTorch can load this checkpoint safely."""
+    """Raise UpdateError unless PyTorch is installed, which this checkpoint needs."""
     try:
-        import torch
+        import torch  # noqa: F401
     except ImportError:
-        problem = "PyTorch is not installed"
-    else:
-        if tuple(map(int, re.findall("[0-9]+", torch.__version__)[:2])) >= _MIN_TORCH:
-            return
-        problem = f"PyTorch {torch.__version__} can run code from a checkpoint that it loads"
-    raise UpdateError(
-        f"the file {path} cannot be converted because {problem}: install 'torch>=2.6', or write a "
-        f".safetensors file in the training script with {_SAVE_UPDATE}"
-    )
+        raise UpdateError(
+            f"the file {path} cannot be converted because PyTorch is not installed: install torch, "
+            f"or write a .safetensors file in the training script with {_SAVE_UPDATE}"
+        ) from None
 
 
 def _unloadable(path: Path, error: Exception) -> UpdateError:

@@ -27,6 +27,7 @@ from gradsharding.formats.model_config import (
     meaning_of,
 )
 from gradsharding.formats.names import INDEX_NAME, INDEX_NAMES, MLX_ADAPTER
+from gradsharding_reducer.presence import is_file
 
 _LIBRARY_FILES = (
     ("model.safetensors", "pytorch_model.bin"),
@@ -76,7 +77,7 @@ def find_model(folder: Path) -> ModelFolder:
     """
     # On network shares and exFAT disks, macOS keeps a file's extended attributes in "._<name>".
     entries = [path for path in sorted(folder.iterdir()) if not path.name.startswith("._")]
-    names = [path.name for path in entries if path.is_file()]
+    names = [path.name for path in entries if is_file(path)]
     nested = {
         path.name: files
         for path in entries
@@ -108,12 +109,12 @@ def config_metadata(folder: Path) -> dict[str, str]:
     Raises:
         UpdateError: A config file is invalid.
     """
-    paths = [folder / name for name in CONFIG_FILES if (folder / name).is_file()]
+    paths = [folder / name for name in CONFIG_FILES if is_file(folder / name)]
     for path in paths:
         check_config_size(path.name, path.stat().st_size)
     metadata = config_mark(meaning_of({path.name: path.read_bytes() for path in paths}))
     for path in sorted(folder.glob(POOLING_GLOB))[:1]:
-        if path.is_file() and (pooling := pooling_of(path.read_bytes())):
+        if is_file(path) and (pooling := pooling_of(path.read_bytes())):
             metadata[POOLING] = pooling
     return metadata
 

@@ -128,7 +128,7 @@ WITHOUT_TORCH = pytest.mark.skipif(bool(importlib.util.find_spec("torch")), reas
         ("a.ckpt", bytes(40), "TensorFlow"),
         ("a.ckpt-7.index", b"", "TensorFlow"),
         ("a.ckpt.data-00000-of-00001", b"", "TensorFlow"),
-        pytest.param("a.PTH", zipped("a/data.pkl", b""), "torch>=2.6", marks=WITHOUT_TORCH),
+        pytest.param("a.PTH", zipped("a/data.pkl", b""), "install torch", marks=WITHOUT_TORCH),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
