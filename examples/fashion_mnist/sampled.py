@@ -119,6 +119,7 @@ def main() -> None:
         rounds=options.rounds,
         progress=show_progress,
         directory=options.dir or f"trial-{options.split}-{options.seed}",
+        resume=True,
     )
     print(f"{trial.model} has a test accuracy of {trial.history[-1]['test_accuracy']:.1%}")
 

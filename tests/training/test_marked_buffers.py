@@ -115,7 +115,7 @@ def trial(folder, initial, kind, method, rounds, **options):
         train(model, site.index, site.round)
         return model.state_dict(), 1, {}
 
-    options |= {"method": method, "parameters": METHODS[method], "rounds": rounds}
+    options |= {"method": method, "parameters": METHODS[method], "rounds": rounds, "resume": True}
     result = simulate(
         initial, train=train_site, sites=SITES, workers=0, directory=folder, **options
     )

@@ -103,7 +103,7 @@ with Federation(urls=os.environ["GRADSHARDING_INVITATION"]) as federation:
 
 MODEL = "initial.safetensors"
 EXEC = ("--exec", "python train.py")
-TWO = (MODEL, "--sites", "2", *EXEC)
+TWO = (MODEL, "--sites", "2", *EXEC, "--resume")
 
 
 @pytest.fixture
@@ -194,8 +194,9 @@ def test_failed_trial_resumes_with_edits_and_more_rounds(desk):
 
 @pytest.mark.server
 @pytest.mark.parametrize("name", soak_except(["SIGKILL", "SIGINT", "SIGTERM"], "SIGKILL"))
-def test_stopped_secure_trial_leaves_no_process_and_loses_no_round(desk, capsys, name):
-    arguments = (MODEL, "--sites", "3", *EXEC, "--rounds", "1", "--secure")
+@pytest.mark.parametrize("flags", [("--resume",), pytest.param((), marks=pytest.mark.soak)])
+def test_stopped_secure_trial_leaves_no_process_and_loses_no_round(desk, capsys, name, flags):
+    arguments = (MODEL, "--sites", "3", *EXEC, "--rounds", "1", "--secure", *flags)
     Path("hang-site-2-1").touch()
     process = desk.start(*arguments)
     desk.wait_until(Path("hanging").exists)
@@ -233,7 +234,7 @@ def test_final_model_is_the_one_that_remains_after_going_back(desk, seaweedfs):
 
 DIVERGING = (
     *(MODEL, "--sites", "1", "--script", "python diverge.py", "--rounds", "5"),
-    *("--best", "loss", "--setting", "step=2"),
+    *("--best", "loss", "--setting", "step=2", "--resume"),
 )
 
 

@@ -70,7 +70,7 @@ def test_trial_resumed_after_its_deadline_waits_for_the_interrupted_site(desk):
         bucket.put(key, b'{"version": 1, "started": 1, "outage_seconds": 0}')
 
     (desk.folder / "slow").unlink()
-    desk.simulate(*arguments)
+    desk.simulate(*arguments, "--resume")
 
     assert final(desk) == 4
 
@@ -86,7 +86,7 @@ def test_wrong_shape_stops_the_trial_until_the_trainer_is_corrected(desk):
     assert "shape" in output.partition("error:")[2]
 
     write_trainer(desk)
-    desk.simulate(*arguments)
+    desk.simulate(*arguments, "--resume")
     assert final(desk) == 4
 
 

@@ -103,7 +103,7 @@ def test_killed_script_resumes_without_repeating_a_round(uses_opacus):
     np.savez("initial.npz", w=np.zeros(4))
     command = "gradsharding simulate initial.npz --sites 2 --rounds 3 --script 'python train.py'"
     assert "Opacus" not in shell(command, status=3)
-    assert ("after round 0" in shell(command)) == uses_opacus
+    assert ("after round 0" in shell(f"{command} --resume")) == uses_opacus
     np.testing.assert_array_equal(load("trial/model.safetensors")["w"], [111] * 4)
 
 

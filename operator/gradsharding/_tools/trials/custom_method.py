@@ -75,11 +75,12 @@ def check_edit(job: Job, folder: TrialFolder, runtime: Runtime, on_event: OnEven
             "with --dir or --overwrite."
         )
     _pin(folder, given)
-    message = (
-        f"the method {given.function} has changed since it failed. It applies from round "
-        f"{last.round}, whose updates are kept"
-    )
-    on_event(Warned(message))
+    if job.resumes:
+        message = (
+            f"the method {given.function} has changed since it failed. It applies from round "
+            f"{last.round}, whose updates are kept"
+        )
+        on_event(Warned(message))
 
 
 def write_method(job: Job, folder: TrialFolder) -> Path | None:

@@ -11,7 +11,7 @@ from gradsharding.api.series import SeriesSpec
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """The folder is locked, and the store is about to start."""
+    """The folder is locked, and its store is open."""
 
     resumes: bool
 

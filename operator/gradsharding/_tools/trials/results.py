@@ -80,7 +80,7 @@ def _download_best(
     if path.exists() and not wrote_best(folder, path):
         message = (
             f"the best model is not saved, because simulate did not create {path}. Move that "
-            "away, and run the same command again"
+            "away, and run the command again with --resume"
         )
         on_event(Warned(message))
         return False

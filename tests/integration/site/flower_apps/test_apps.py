@@ -32,7 +32,7 @@ def on_flower(python, tmp_path_factory):
 
 @pytest.fixture
 def simulate(python, tmp_path):
-    return partial(python.run, tmp_path, *CLI, "simulate", "--sites", "3", "--flower")
+    return partial(python.run, tmp_path, *CLI, "simulate", "--resume", "--sites", "3", "--flower")
 
 
 def result_in(folder):

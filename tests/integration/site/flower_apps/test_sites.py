@@ -47,7 +47,7 @@ def result_in(folder):
 def test_personal_heads_and_own_ids_outlast_a_restart(simulate, flowers_result, tmp_path):
     own_ids = ("--run-config", "id-name='client-id'", "--node-config", "client-id={partition-id}")
     assert "warning" not in simulate(APP, "--exclude", "head", *own_ids, "--rounds", "1")
-    simulate(APP, "--exclude", "head", *own_ids)
+    simulate(APP, "--exclude", "head", *own_ids, "--resume")
     assert result_in(tmp_path) == flowers_result
 
 

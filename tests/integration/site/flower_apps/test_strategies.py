@@ -27,6 +27,7 @@ def on_flower(python, tmp_path_factory):
 def simulate(python, tmp_path):
     def run(traits, *options, base="FedAvg", workers=1, status=0):
         command = ["-m", "gradsharding", "simulate", "--sites", "3", "--flower", APP, *options]
+        command.append("--resume")
         if workers is not None:
             command += ["--max-trainers", str(workers)]
         return python.run(tmp_path, *command, status=status, TRAITS=traits, BASE=base)

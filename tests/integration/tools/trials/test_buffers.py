@@ -85,4 +85,4 @@ def test_trial_resumes_only_with_the_same_buffers(tmp_path):
 
     with pytest.raises(UsageError, match="without `buffers`"):
         run(rounds=2, **options)
-    assert run(rounds=2, buffers=["sigma"], **options)["sigma"].min() > 0
+    assert run(rounds=2, buffers=["sigma"], resume=True, **options)["sigma"].min() > 0

@@ -34,7 +34,8 @@ def test_functions_run_in_the_calling_thread_and_leave_it_as_found(tmp_path, cap
 
     def run():
         initial = {"w": np.zeros(1)}
-        return simulate(initial, train=train, sites=3, rounds=2, workers=0, directory=tmp_path)
+        options = {"sites": 3, "rounds": 2, "workers": 0, "resume": True}
+        return simulate(initial, train=train, directory=tmp_path, **options)
 
     before = state_of_process()
     with pytest.raises(TrialFailed, match=r"train\(\) raised KeyError") as failure:

@@ -26,7 +26,7 @@ def by_position(weights, _site):
 
 
 def run(initial, directory, **options):
-    options = {"sites": 1, "rounds": 2, "workers": 0} | options
+    options = {"sites": 1, "rounds": 2, "workers": 0, "resume": True} | options
     return simulate(initial, train=by_position, directory=directory, **options)
 
 

@@ -34,7 +34,9 @@ def run(directory, failing_round=None, **options):
     initial = {"gamma": np.ones(2, "f4"), "head": np.full(2, 10.0), "beta": np.zeros(2, "f4")}
     scorer = {"test": test} if options.pop("is_central", False) else {"evaluate": evaluate}
     defaults = {"sites": 4, "sample": 2, "rounds": 3, "workers": 1, "exclude": ["head"]}
-    return simulate(initial, train=train, directory=directory, **scorer | defaults | options)
+    return simulate(
+        initial, train=train, directory=directory, resume=True, **scorer | defaults | options
+    )
 
 
 def expected_heads(trial):

@@ -19,7 +19,7 @@ def train(weights, site):
 def run(rounds=2):
     return simulate(
         {"w": np.zeros(4, "f4")}, train=train, sites=2, rounds=rounds, workers=0,
-        method=scaled, parameters={"rate": 3},
+        method=scaled, parameters={"rate": 3}, resume=True,
     )
 """
 FAILS_IN_ROUND_2 = """

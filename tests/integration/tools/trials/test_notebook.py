@@ -21,7 +21,8 @@ def train(weights, site):
     return {"w": weights["w"] + steps[site.index]}, 1
 
 def run(rounds=2):
-    return simulate({"w": np.zeros(4, "f4")}, train=train, sites=3, rounds=rounds, workers=1)
+    initial = {"w": np.zeros(4, "f4")}
+    return simulate(initial, train=train, sites=3, rounds=rounds, workers=1, resume=True)
 
 run()
 """
@@ -58,38 +59,3 @@ def test_interrupted_cell_leaves_no_process_and_resumes(desk, kernel):
 
     message = client.get_shell_msg(timeout=PATIENCE)["content"]["evalue"]
     assert "in train\n    return weights['no such tensor']" in message
-
-
-FIRST_CELL = """
-import numpy as np
-from gradsharding.client import load
-from gradsharding.trials import simulate
-
-def step():
-    return 1
-
-def train(weights, site):
-    return {"w": weights["w"] + step()}, 1
-
-def run(**options):
-    trial = simulate({"w": np.zeros(1)}, train=train, sites=1, rounds=1, workers=0, **options)
-    return load(trial.model)["w"].item()
-"""
-
-
-def test_finished_trial_is_refused_only_after_an_edit_of_code_that_it_uses(kernel):
-    _, client = kernel
-
-    def execute(cell):
-        client.execute(cell, stop_on_error=False)
-        return client.get_shell_msg(timeout=PATIENCE)["content"].get("evalue")
-
-    assert execute(f"{FIRST_CELL}\nassert run() == 1") is None
-    assert execute("title = 'Loss'\ndef plot():\n    return title") is None
-    assert execute("assert run() == 1") is None
-    assert execute(f"# The same code, on other lines.\n{FIRST_CELL}\nassert run() == 1") is None
-
-    refusal = execute("def step():\n    return 2\nrun()")
-    assert "report.json" in refusal
-    assert "`overwrite`" in refusal
-    assert execute("assert run(overwrite=True) == 2") is None

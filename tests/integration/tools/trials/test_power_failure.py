@@ -28,7 +28,8 @@ def train(weights, site):
         time.sleep(600)
     return {"w": weights["w"] + site.round + site.index}, 1
 
-simulate({"w": np.zeros(100_000, np.float32)}, train=train, sites=2, rounds=int(sys.argv[1]), workers=0)
+initial = {"w": np.zeros(100_000, np.float32)}
+simulate(initial, train=train, sites=2, rounds=int(sys.argv[1]), workers=0, resume=True)
 """
 POWER_FAILURE = """
 truncate --size 64M disk.img
@@ -114,7 +115,7 @@ def test_damaged_server_of_an_earlier_trial_is_explained(run, tmp_path, pattern,
     for file in (tmp_path / "trial/store/data").glob(pattern):
         os.truncate(file, size)
 
-    options = "--sites", "2", "--rounds", "4", "--exec", "python train.py"
+    options = "--sites", "2", "--rounds", "4", "--exec", "python train.py", "--resume"
     command = sys.executable, "-m", "gradsharding", "simulate", "initial.safetensors"
     resumed = run(*command, *options)
 

@@ -16,7 +16,6 @@ import numpy as np
 from gradsharding.trials import simulate
 
 directory, workers, mode = sys.argv[1:]
-os.environ["MODE"] = mode  # As a global, it would count as a change of the function.
 
 def kill_before_residual(event, arguments):
     if event == "os.rename" and str(arguments[1]).endswith("pending.safetensors"):
@@ -27,7 +26,7 @@ def train(weights, site):
     with (site.directory / "calls").open("a") as calls:
         calls.write(".")
         noise = np.random.normal(size=weights["w"].shape) * calls.tell()
-    if os.environ["MODE"] == "kill" and (site.round, site.index) == (2, 1):
+    if mode == "kill" and (site.round, site.index) == (2, 1):
         sys.addaudithook(kill_before_residual)
     return {"w": weights["w"] + noise + random.random()}, 1 + hash(site.name) % 100
 
@@ -40,6 +39,7 @@ trial = simulate(
     compression="Int8",
     workers=int(workers),
     directory=directory,
+    resume=True,
 )
 Path(directory + ".json").write_text(json.dumps([row["test_mean"] for row in trial.history]))
 trial.model.rename(directory + ".safetensors")

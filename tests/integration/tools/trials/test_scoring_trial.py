@@ -32,7 +32,9 @@ def test_trial_without_rounds_needs_no_trainer_and_can_continue(tmp_path):
         {"round": 0, "site": "site-0", "test_loss": 1.0},
         {"round": 0, "site": "site-1", "test_loss": 2.0},
     ]
-    trial = simulate(initial, rounds=1, train=lambda weights, _site: (weights, 1), **options)
+    trial = simulate(
+        initial, rounds=1, train=lambda weights, _site: (weights, 1), resume=True, **options
+    )
     assert [row["test_loss"] for row in trial.history] == [1.5, 1.5]
 
 

@@ -30,6 +30,7 @@ def run(directory, failing_round=None, **options):
         "sites": 3,
         "rounds": 2,
         "workers": 1,
+        "resume": True,
     }
     return simulate(
         train=train, settings={"steps": (1, 2, 9)}, directory=directory, **defaults | options

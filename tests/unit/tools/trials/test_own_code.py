@@ -1,4 +1,4 @@
-"""Workers and fingerprints agree on which code is the user's own."""
+"""Workers get the state of the user's own code, and not that of libraries."""
 
 import json
 import sys

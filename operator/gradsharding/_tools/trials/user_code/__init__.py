@@ -1,1 +1,1 @@
-"""Inspect the user's own code, both to send it to workers and to fingerprint it."""
+"""Inspect the user's own code, in order to send it to workers."""

@@ -1,7 +1,7 @@
 """Tell the user's own code from libraries.
 
-Workers get the state of the same modules that a fingerprint covers. An editable install is the
-user's own, because that is how most projects reach their package.
+Workers get the state of the user's own modules. An editable install is one of them, because that
+is how most projects reach their package.
 """
 
 import os

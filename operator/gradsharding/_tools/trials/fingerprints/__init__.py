@@ -1,1 +1,0 @@
-"""Recognize that a trial's functions have changed. Start reading at ``fingerprint.py``."""
