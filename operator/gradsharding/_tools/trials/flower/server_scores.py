@@ -71,7 +71,7 @@ def write_metrics(path: Path, metrics: Config | None) -> None:
 
 def read_metrics(folder: Path) -> dict[int, Config]:
     """Return the saved metrics by round, without the rounds that have None."""
-    files = folder.glob("[0-9]*.json")
+    files = [file for file in folder.glob("*.json") if file.stem.isdecimal()]
     results = {int(file.stem): json.loads(file.read_bytes()) for file in files}
     return {number: results[number] for number in sorted(results) if results[number] is not None}
 
