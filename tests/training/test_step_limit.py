@@ -46,6 +46,23 @@ def test_site_trains_as_with_the_right_limit(start_series, tmp_path, caplog, sch
     assert told(caplog) == []
 
 
+def test_series_is_covered_again_after_running_out_of_memory(start_series, tmp_path):
+    series = start_series(tiny_gpt2(), ["north"], 3)
+    failures = [RuntimeError("CUDA out of memory.")]
+
+    def fail_once(_step):
+        if failures:
+            raise failures.pop()
+
+    settings = {"auto_find_batch_size": True, "per_device_train_batch_size": 8}
+    trainer = make_trainer(tmp_path, callbacks=[BeforeStep(fail_once)], **settings)
+    federate(trainer, steps=10, **series.arguments("north"))
+
+    assert trainer.train().global_step == 30
+    assert not failures
+    assert_holds(trainer.model, series.model(3))
+
+
 def test_longer_limit_stays_but_the_warmup_fits_the_series(start_series, tmp_path, caplog):
     series = start_series(tiny_gpt2(), ["north"], 2)
     trainer = make_trainer(tmp_path, logging_steps=1, **warmup(0.5))
