@@ -348,6 +348,36 @@ def test_values_of_another_series_are_moved_aside(start, is_recreated):
     np.testing.assert_equal(dict(moved), {"b": head(2)})
 
 
+@pytest.mark.parametrize(
+    ("before", "after", "is_kept"),
+    [("old", "new", False), ("old", "old", True), (None, "new", True), ("old", None, True)],
+)
+def test_series_that_is_created_again_in_round_1_gets_no_old_values(start, before, after, is_kept):
+    series = start()
+    series.publish(instance=before)
+    series.before_upload = stop
+    series.join()
+    series.before_upload = lambda: None
+    series.publish(instance=after, trainer_settings={"trains": "again"})
+
+    series.join(until=2)
+
+    np.testing.assert_equal(series.seen(1)["b"], head(1) if is_kept else initial_tensors()["b"])
+
+
+def test_update_with_a_split_tie_is_not_sent_even_after_a_restart(start):
+    series = start()
+    series.prepare(1, {"b": "w"}, b=trained(1)["w"].copy())
+    for _ in range(2):
+        with pytest.raises(UpdateError, match=r"excludes 'b'.*aggregated 'w'"):
+            series.join()
+    assert series.bucket.stat(update_key(1)) is None
+
+    series.prepare(1, b=trained(1)["w"].copy())  # a mere copy
+    series.join(until=2)
+    assert series.bucket.stat(update_key(1)) is not None
+
+
 @pytest.mark.parametrize("kind", ["plain", "compressed"])
 @pytest.mark.parametrize("when", ["between rounds", "during training", "before a restart"])
 def test_dropped_pattern_sends_nothing(start, kind, when):

@@ -203,7 +203,11 @@ class SiteRound:
         started = time.monotonic()
         self._local.note_update(current, update.path)
         self._record.save(current, update)
-        self._local.take_update(current, update.path)
+        try:
+            self._local.take_update(current, update.path)
+        except UpdateError:
+            self._record.forget()  # or a restart would upload it
+            raise
         self._hashing_seconds = time.monotonic() - started
 
     def _sit_out(self, current: Pointer) -> Outcome:

@@ -11,6 +11,7 @@ import numpy as np
 from gradsharding._shared.documents.config_limits import MAX_BYTES
 from gradsharding.formats.header import AdditionalFile
 from gradsharding.formats.json_text import json_fields
+from gradsharding.formats.model_config import ties_embeddings
 from gradsharding.formats.tensor_roles import TIEABLE, is_untrained
 from gradsharding_reducer.task import DTYPES
 
@@ -122,6 +123,4 @@ def _is_copy(model: StoredModel, tensor: TensorEntry, shared: Collection[str]) -
 
 def _is_untied(config: Mapping[str, Any]) -> bool:
     """Check whether a loader would initialize a missing head randomly, instead of tying it."""
-    text = config.get("text_config")
-    nested = text.get("tie_word_embeddings") if isinstance(text, dict) else None
-    return config.get("tie_word_embeddings", nested) is False
+    return ties_embeddings(config) is False
