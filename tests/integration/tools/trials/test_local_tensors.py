@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from gradsharding.numpy import save_update
 from gradsharding.trials import TrialFailed, simulate
 
 pytestmark = pytest.mark.server
@@ -72,6 +73,32 @@ def test_central_score_is_refused_once_a_site_has_changed_an_excluded_tensor(tmp
     trial = run(tmp_path, overwrite=True, **options)
 
     assert [row["test_head"] for row in trial.history] == [10, 11]
+
+
+def score_centrally(directory, shared, *local):
+    initial = {name: np.zeros(2, "f4") for name in (shared, *local)}
+    file = save_update(initial, directory / "initial.safetensors", num_examples=None)
+    return simulate(
+        file,
+        train=lambda weights, _site: ({name: array + 1 for name, array in weights.items()}, 1),
+        test=lambda weights: {"value": weights[shared][0]},
+        exclude=local,
+        sites=1,
+        rounds=1,
+        workers=0,
+        directory=directory / "trial",
+    )
+
+
+def test_central_score_allows_a_counter_and_a_methods_state(tmp_path):
+    trial = score_centrally(tmp_path, "fc.weight", "own.fc.weight", "bn.num_batches_tracked")
+
+    assert [row["test_value"] for row in trial.history] == [0, 1]
+
+
+def test_central_score_is_refused_for_a_head_in_a_nested_sequential(tmp_path):
+    with pytest.raises(TrialFailed, match=r"'2\.0\.weight'.*'own\.fc\.weight'"):
+        score_centrally(tmp_path, "0.weight", "2.0.weight")
 
 
 def test_central_score_of_an_excluded_frozen_tensor_is_quiet(tmp_path, caplog):
