@@ -1,7 +1,7 @@
 """Read and summarize the sites' evaluations for a report."""
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from sys import intern
 from typing import Any
 
@@ -15,6 +15,9 @@ from gradsharding._shared.documents.evaluation import (
 )
 from gradsharding._shared.store import Bucket
 from gradsharding.api.series import MAX, MIN, SeriesSpec
+
+OF_SITES = " (sites)"
+"""Ends the name of the trainers' scores if evaluators report the same metric on their own data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +47,8 @@ class EvaluationSummary:
         round: The round that produced the model. The initial model has `firstRound - 1`.
         model: The model's key.
         frozen_at: When the results became final in Unix seconds, or None while more may arrive.
-        metrics: The results, by metric.
+        metrics: The results, by metric. If both evaluators and trainers report `loss`, the
+            trainers' scores are `loss (sites)`.
         members: The members that were asked to evaluate the model.
         missing: The members that have sent no evaluation.
         invalid: What is wrong with each unusable evaluation, by member.
@@ -82,11 +86,20 @@ class StoredEvaluations:
         """The sites' objects of each open record, with the record that was read longest ago first."""
         self._summaries: dict[int, EvaluationSummary] = {}
         self._frozen: set[int] = set()
+        self._evaluators_metrics: set[str] = set()
+        self._trainers_metrics: set[str] = set()
+        """Those that they have reported beside evaluators."""
 
     @property
     def summaries(self) -> tuple[EvaluationSummary, ...]:
         """What has been read, in the order of the models."""
-        return tuple(self._summaries[number] for number in sorted(self._summaries))
+        summaries = tuple(self._summaries[number] for number in sorted(self._summaries))
+        # Decided over all models, because an evaluator may skip some.
+        unshared = self._trainers_metrics - self._evaluators_metrics
+        if not unshared:
+            return summaries
+        names = {name + OF_SITES: name for name in unshared}
+        return tuple(_renamed(summary, names) for summary in summaries)
 
     def add(self, number: int, etag: str | None) -> None:
         """Register the model of the next successful round."""
@@ -128,6 +141,9 @@ class StoredEvaluations:
             self._summaries.pop(number, None)
             return
         self._summaries[number] = summarize(series, found)
+        if found.unranked:
+            self._evaluators_metrics.update(found.ranked().metric_names)
+            self._trainers_metrics.update(_of_trainers(found).metric_names)
         if found.frozen is None:
             self._open[number] = known
         else:
@@ -135,14 +151,16 @@ class StoredEvaluations:
 
 
 def summarize(series: SeriesSpec, found: ModelEvaluations) -> EvaluationSummary:
-    """Compute the mean and the worst site of each metric."""
+    """Compute the mean and the worst site of each metric, apart for trainers beside evaluators."""
     metrics = {}
     not_finite = {}
-    for name in found.metric_names:
-        if summary := found.summary(name):
-            metrics[name] = site_metric(summary.values, summary.mean, mode_of(series, name))
-        if others := found.not_finite(name):
-            not_finite[name] = {site: str(value) for site, value in sorted(others.items())}
+    for group, suffix in ((found.ranked(), ""), (_of_trainers(found), OF_SITES)):
+        for name in group.metric_names:
+            label = name + suffix
+            if summary := group.summary(name):
+                metrics[label] = site_metric(summary.values, summary.mean, mode_of(series, name))
+            if others := group.not_finite(name):
+                not_finite[label] = {site: str(value) for site, value in sorted(others.items())}
     ranked = found.ranked().summary(series.best.metric) if found.unranked and series.best else None
     sizes = {intern(site): scores.num_examples for site, scores in sorted(found.sites.items())}
     return EvaluationSummary(
@@ -157,6 +175,20 @@ def summarize(series: SeriesSpec, found: ModelEvaluations) -> EvaluationSummary:
         examples={site: size for site, size in sizes.items() if size},
         not_finite=not_finite,
         ranked=None if ranked is None else ranked.mean,
+    )
+
+
+def _of_trainers(found: ModelEvaluations) -> ModelEvaluations:
+    """Keep only the scores of the members that score beside evaluators."""
+    sites = {name: found.sites[name] for name in found.unranked if name in found.sites}
+    return replace(found, sites=sites)
+
+
+def _renamed(summary: EvaluationSummary, names: Mapping[str, str]) -> EvaluationSummary:
+    return replace(
+        summary,
+        metrics={names.get(name, name): metric for name, metric in summary.metrics.items()},
+        not_finite={names.get(name, name): sites for name, sites in summary.not_finite.items()},
     )
 
 

@@ -229,8 +229,6 @@ def model_table(report: SeriesReport) -> list[list[str]]:
             notes.append(f"{len(evaluation.missing)} missing")
         if evaluation.invalid:
             notes.append(f"{len(evaluation.invalid)} invalid")
-        if evaluation.ranked is not None:
-            notes.append(f"evaluators' {report.best_metric} {format_score(evaluation.ranked)}")
         notes += _partial_notes(evaluation, names)
         notes += not_finite_notes(report, evaluation)
         rows.append([*row, ", ".join(notes)])

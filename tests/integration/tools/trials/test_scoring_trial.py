@@ -38,12 +38,12 @@ def test_trial_without_rounds_needs_no_trainer_and_can_continue(tmp_path):
     assert [row["test_loss"] for row in trial.history] == [1.5, 1.5]
 
 
-def test_sites_score_beside_the_evaluator_which_alone_ranks(tmp_path):
+def test_sites_score_apart_from_the_evaluator_which_alone_ranks(tmp_path, capsys):
     trial = simulate(
         {"w": np.ones(2, "f4")},
         train=lambda weights, _site: ({"w": weights["w"] + 1}, 1),
         test=lambda weights: {"loss": -0.1 * float(weights["w"][0]), "num_examples": 1},
-        evaluate=evaluate,
+        evaluate=lambda weights, site: evaluate(weights, site) | {"own": 1},
         sites=2,
         rounds=2,
         best="loss",
@@ -51,11 +51,21 @@ def test_sites_score_beside_the_evaluator_which_alone_ranks(tmp_path):
         directory=tmp_path,
     )
     last = trial.report.evaluations[-1]
-    assert last.metrics["loss"].sites == pytest.approx(
-        {"evaluator": -0.3, "site-0": 3, "site-1": 4}
-    )
+    assert last.metrics["loss"].sites == pytest.approx({"evaluator": -0.3})
+    assert last.metrics["loss (sites)"].sites == {"site-0": 3, "site-1": 4}
+    assert trial.history[-1] == {
+        "round": 2,
+        "state": "Succeeded",
+        "sites": 2,
+        "test_loss": pytest.approx(-0.3),
+        "test_loss (sites)": 3.5,
+        "test_own": 1,
+    }
+    assert trial.site_history[-1] == {"round": 2, "site": "site-1", "test_loss": 4, "test_own": 1}
     assert trial.report.best.model == last.model
     assert trial.report.best.value == last.ranked == pytest.approx(-0.3)
+    assert not main(["report", str(tmp_path), "--html", str(tmp_path / "page.html")])
+    assert "loss (sites): mean 3.5" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("options", [[], ["--secure"]])
