@@ -20,7 +20,7 @@ VARIABLES = {
 
 
 def arguments(rounds):
-    options = ["--sites", "2", "--max-trainers", "1", "--rounds", str(rounds)]
+    options = ["--sites", "2", "--max-trainers", "1", "--rounds", str(rounds), "--resume"]
     return ["simulate", "--flower", "app", "--run-config", "strategy='FedProx'", *options]
 
 

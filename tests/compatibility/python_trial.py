@@ -1,6 +1,4 @@
-"""A trial of Python functions: their fingerprints, and a custom method's file and state."""
-
-import sys
+"""A trial of Python functions, with a custom method's file and state."""
 
 from compatibility.trial import FINAL_MODEL, files_in, run_python
 
@@ -58,6 +56,8 @@ if __name__ == "__main__":
 
 def resume(python, folder):
     """Run round 3, and return the warnings."""
+    program = folder / "study.py"
+    program.write_text(program.read_text().replace("workers=1,", "workers=1, resume=True,"))
     return run_python(python, folder, "study.py", "3").stderr
 
 
@@ -70,8 +70,4 @@ def record(release):
     files = files_in(folder)
     warnings = resume(release.python, folder)
     assert not warnings, warnings
-    return {
-        "files": files,
-        "model": (folder / FINAL_MODEL).read_bytes(),
-        "python": list(sys.version_info[:2]),
-    }
+    return {"files": files, "model": (folder / FINAL_MODEL).read_bytes()}

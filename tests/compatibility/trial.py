@@ -26,7 +26,7 @@ FINAL_MODEL = "trial/model.safetensors"
 
 def simulate(python, folder, rounds):
     """Start or resume the trial in ``folder``, and run it to its end."""
-    options = ["--sites", "2", "--rounds", str(rounds), "--exec", "python train.py"]
+    options = ["--sites", "2", "--rounds", str(rounds), "--exec", "python train.py", "--resume"]
     command = ["-m", "gradsharding", "simulate", "initial.safetensors"]
     return run_python(python, folder, *command, *options)
 
