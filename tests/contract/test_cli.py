@@ -149,7 +149,7 @@ def test_round_resumes_after_interrupt_while_reducing(desk, number):
     manifest = json.loads(desk.bucket.get("model.safetensors.manifest.json"))
     assert plan.key.split("/")[1] == manifest["round"]
     assert [info.key for info in desk.bucket.list("model.safetensors")] == [
-        "model.safetensors", "model.safetensors.manifest.json"
+        "model.safetensors", "model.safetensors.manifest.json", "model.safetensors.views/.view"
     ]  # fmt: skip
 
 

@@ -25,7 +25,9 @@ def assert_one_right_result(federation):
     document = federation.document()
     assert [row["key"] for row in document["participants"]] == sorted(federation.updates)
     wait_for("nothing is left but the result", federation.is_clean)
-    assert federation.keys() == ["model.safetensors", "model.safetensors.manifest.json"]
+    assert federation.keys() == [
+        f"model.safetensors{suffix}" for suffix in ("", ".manifest.json", ".views/.view")
+    ]
     return document
 
 

@@ -172,7 +172,12 @@ def assert_mean(bucket, updates, key=OUTPUT):
 
 
 def keys_under(bucket, prefix):
-    return sorted(info.key for info in bucket.list(prefix))
+    """List keys, apart from the shared view that accompanies the manifest of a single round."""
+    keys = {info.key for info in bucket.list(prefix)}
+    committed = [
+        key.removesuffix(".manifest.json") for key in keys if key.endswith(".manifest.json")
+    ]
+    return sorted(keys - {f"{key}.views/.view" for key in committed})
 
 
 def document(bucket, key=OUTPUT + ".manifest.json"):

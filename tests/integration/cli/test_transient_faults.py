@@ -72,7 +72,9 @@ def run_round(bucket, front, folder):
         timing=Timing(ask_again=0.001, doubt=0.01),
     )
     assert main(["run", str(folder / "round.yaml"), "--no-wait"], wiring) == 0
-    assert [info.key for info in bucket.list(prefix)] == [output, f"{output}.manifest.json"]
+    assert [info.key for info in bucket.list(prefix)] == [
+        output + suffix for suffix in ("", ".manifest.json", ".views/.view")
+    ]
     assert bucket.list_uploads(output) == []
     assert {request.operation for request in front.requests} >= OPERATIONS
     assert sum("/probe-" in request.key for request in front.requests) >= 8

@@ -133,10 +133,13 @@ def _all_failed(output: Bucket, prefix: str) -> list[Manifest]:
     return [manifest for manifest in found if manifest.outcome == "Failed"]
 
 
-def read_document(output: Bucket, key: str) -> Mapping[str, Any] | None:
+def read_document(
+    output: Bucket, key: str, max_bytes: int = MAX_DOCUMENT_BYTES
+) -> Mapping[str, Any] | None:
     """Return a JSON object, or None if it is missing, too large or invalid. Raises StoreError."""
     try:
-        return load(_read(output, key) or b"", record())
+        body = _read(output, key) or b""
+        return load(body, record()) if len(body) <= max_bytes else None
     except DocumentError:
         return None
 

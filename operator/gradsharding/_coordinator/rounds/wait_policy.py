@@ -27,6 +27,11 @@ class WaitPolicy:
     awaits_silent: Callable[[], bool] = lambda: False
     times_updates: bool = False
 
+    @property
+    def is_in_series(self) -> bool:
+        """Whether the round belongs to a series or a trial. Only those keep a pruned result."""
+        return self.keeps_result
+
 
 SINGLE_ROUND = WaitPolicy()
 

@@ -15,10 +15,16 @@ from support.stepped_series import initial_tensors, model_key, update_key
 
 from gradsharding._coordinator.members.grants import RECENT_ROUNDS
 from gradsharding._coordinator.rounds.state.output import read_output
-from gradsharding._coordinator.rounds.views import add_readers, readers_of, view_key
+from gradsharding._coordinator.rounds.views import (
+    ANYONE,
+    MAX_READERS_BYTES,
+    add_readers,
+    readers_of,
+    view_key,
+)
 from gradsharding._shared.documents.manifest import Manifest
 from gradsharding.api.pointer import Pointer
-from gradsharding.errors import StoreUnreachable
+from gradsharding.errors import ResourceError, StoreUnreachable
 
 NAMES = ("north", "south", "outcome", "absent")
 SPEC = series(NAMES, rounds=20)
@@ -81,9 +87,64 @@ def test_member_reads_nothing_of_the_other_updates(world, is_invited_later):
             assert rows == [row for row in getattr(whole, listed) if row.key == own]
 
 
-def test_no_views_without_invitations_or_url_files(world):
-    close_round(world, opened(world))
-    assert not [info for info in world.bucket.list("") if info.key.endswith(".view")]
+@pytest.mark.parametrize(("is_in_series", "names"), [(False, [ANYONE]), (True, [])])
+def test_without_readers_only_a_single_round_writes_the_shared_view(world, is_in_series, names):
+    aggregate_sites(world.bucket, keeps_result=is_in_series)
+    views = [info.key for info in world.bucket.list(OUTPUT + ".views/")]
+    assert views == [view_key(OUTPUT, name) for name in names]
+
+
+def aggregate_sites(bucket, **options):
+    """Run a round that uses two updates, and rejects that of west."""
+    for number, name in enumerate(("north", "south")):
+        upload(bucket, f"{name}.safetensors", tensors(number), 1)
+    bucket.put(f"{PREFIX}west.safetensors", b"not a model")
+    clock = Clock()
+    round_ = make_round(bucket, "uid", clock, started=clock.now - 3600, **options)
+    run(round_, InlinePlatform(bucket.origin))
+
+
+def test_shared_view_is_written_after_a_crash_beside_the_manifest(world):
+    def fail(operation, key):
+        if key == view_key(OUTPUT, ANYONE):
+            raise RuntimeError("crash")
+
+    world.store.before = fail
+    with pytest.raises(RuntimeError):
+        aggregate_sites(world.bucket)
+    assert world.bucket.stat(f"{OUTPUT}.manifest.json") is not None
+    world.record()
+    run(make_round(world.bucket, "uid", Clock()), InlinePlatform(world.bucket.origin))
+    shared = Manifest.from_json(world.bucket.get(view_key(OUTPUT, ANYONE)))
+    assert shared.output_etag == world.bucket.etag(OUTPUT)
+
+
+@pytest.mark.parametrize("is_base_open", [False, True])
+def test_url_file_for_the_next_round_keeps_the_outcome_in_its_base(world, is_base_open):
+    add_readers(world.bucket, OUTPUT, None if is_base_open else PREFIX, ["west"])
+    aggregate_sites(world.bucket)
+    add_readers(world.bucket, OUTPUT, None, ["west", "new"])
+    views = [Manifest.from_json(world.bucket.get(view_key(OUTPUT, n))) for n in ("west", "new")]
+    assert [[row.status for row in view.left_out] for view in views] == [["rejected"], []]
+
+
+def test_list_of_readers_is_limited(world):
+    sites = [f"{number:0100}" for number in range(MAX_READERS_BYTES // 100)]
+    with pytest.raises(ResourceError, match="2 MiB"):
+        add_readers(world.bucket, OUTPUT, PREFIX, sites)
+    world.bucket.put(f"{OUTPUT}.views/readers", json.dumps({"sites": sites}).encode())
+    assert readers_of(world.bucket, OUTPUT) == []
+
+
+def test_retention_deletes_the_views_of_a_pruned_model(world):
+    spec = series(NAMES, retention={"rounds": 2})
+    session = opened(world, spec)
+    world.invite("north", spec)
+    for _ in range(3):
+        close_round(world, session)
+    session.maintain()
+    has_views = [any(world.bucket.list(f"{model_key(number)}.views/")) for number in (1, 2, 3)]
+    assert has_views == [False, True, True]
 
 
 def test_restarted_runner_writes_only_missing_views(world):

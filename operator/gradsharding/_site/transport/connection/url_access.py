@@ -95,6 +95,10 @@ class UrlAccess(Access):
         renewed._given = UrlIndex(urls)
         return renewed
 
+    def has_read_url(self, key: str) -> bool:
+        """Check whether the URLs permit reading an object."""
+        return (self.bucket, key) in self._index().reads
+
     def _index(self) -> UrlIndex:
         return self._given
 
