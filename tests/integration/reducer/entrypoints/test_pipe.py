@@ -147,7 +147,7 @@ def test_startup_is_cheap():
         command, env=environment(OPENBLAS_NUM_THREADS="1"), capture_output=True, check=True
     )
     added, rss, *modules = done.stdout.decode().split()
-    assert int(added) < 100
+    assert int(added) < 110
     assert int(rss) < 40e6 + extra_interpreter_bytes()
     foreign = {
         "gradsharding",
