@@ -9,6 +9,7 @@ import re
 import sys
 import uuid
 import warnings
+import zipfile
 from pathlib import Path
 from unittest.mock import patch
 
@@ -75,7 +76,11 @@ def case_file_system_without_mapping(folder):
 
 
 def case_legacy_format(folder):
-    assert_state(send(saved(STATE, folder / "a.pt", _use_new_zipfile_serialization=False))[0])
+    path = saved(STATE, folder / "a.pt", _use_new_zipfile_serialization=False)
+    if torch.__version__ >= "2.16":
+        assert_rejected(path, "before PyTorch 1.6.*weights_only=False")
+        torch.save(torch.load(path, weights_only=False), path)
+    assert_state(send(path)[0])
 
 
 def case_views_and_bfloat16(folder):
@@ -156,13 +161,14 @@ def case_inert_objects_are_tolerated(folder):
         "saved": datetime.datetime.now(datetime.UTC),
         "rng": np.random.RandomState(0).get_state(),
     }
-    for is_zip in (True, False):
-        path = saved(checkpoint, folder / "a.pt", _use_new_zipfile_serialization=is_zip)
-        body, (warning,) = send(path)
-        assert_state(body)
-        assert "'metric'" in warning.message
-    path.write_bytes(path.read_bytes().replace(b"numpy._core.", b"numpy.core."))  # as NumPy 1
-    assert_state(send(path)[0])
+    path = saved(checkpoint, folder / "a.pt")
+    body, (warning,) = send(path)
+    assert_state(body)
+    assert "'metric'" in warning.message
+    with zipfile.ZipFile(path) as new, zipfile.ZipFile(folder / "old.pt", "w") as old:
+        for name in new.namelist():
+            old.writestr(name, new.read(name).replace(b"numpy._core.", b"numpy.core."))  # NumPy 1
+    assert_state(send(folder / "old.pt")[0])
     assert set(torch.serialization.get_safe_globals()) == before
 
 
@@ -225,11 +231,12 @@ def case_pickled_objects_are_not_loaded(folder):
             return os.mkdir, (str(folder / "created"),)
 
     assert_rejected(saved(MODEL, folder / "a.pt"), "Sequential.*state_dict")
-    for is_zip in (True, False):
-        path = saved({"w": CreatesFolder()}, folder / "a.pt", _use_new_zipfile_serialization=is_zip)
-        assert_rejected(path, "pickled Python object")
-        hidden = {"args": argparse.Namespace(hook=CreatesFolder()), "state_dict": STATE}
-        assert_rejected(saved(hidden, path, _use_new_zipfile_serialization=is_zip), "mkdir")
+    path = saved({"w": CreatesFolder()}, folder / "a.pt")
+    assert_rejected(path, "pickled Python object")
+    hidden = {"args": argparse.Namespace(hook=CreatesFolder()), "state_dict": STATE}
+    assert_rejected(saved(hidden, path), "mkdir")
+    legacy = saved(hidden, path, _use_new_zipfile_serialization=False)
+    assert_rejected(legacy, "mkdir|before PyTorch 1.6")
     assert not (folder / "created").exists()
 
 

@@ -271,7 +271,7 @@ def _load(path: Path) -> Mapping[str, Any]:
         # A truncated archive makes PyTorch seek to an invalid position.
         if isinstance(error, OSError) and error.errno not in (None, errno.EINVAL):
             raise
-        raise _unloadable(path, error) from None
+        raise _unloadable(path, error, is_zip=is_zip) from None
     if isinstance(loaded, torch.Tensor):
         return {"array": loaded}
     if not isinstance(loaded, dict):
@@ -325,12 +325,18 @@ def require_torch(path: Path) -> None:
         ) from None
 
 
-def _unloadable(path: Path, error: Exception) -> UpdateError:
+def _unloadable(path: Path, error: Exception, *, is_zip: bool) -> UpdateError:
     if forbidden := re.search(r"GLOBAL (\S+)", str(error)):
         return UpdateError(
             f"the file {path} contains a pickled Python object ({quoted(forbidden[1])}), such as a "
             "whole module, and loading it could run code: save only model.state_dict(), or call "
             f"{_SAVE_UPDATE}"
+        )
+    if not is_zip:
+        return UpdateError(
+            f"the file {path} is damaged, or has the format from before PyTorch 1.6, which PyTorch "
+            "2.16 no longer loads safely. If you trust it, convert it with "
+            "torch.save(torch.load(OLD, weights_only=False), NEW)"
         )
     return UpdateError(
         f"the file {path} is truncated, damaged or not from torch.save with its default pickle "
