@@ -3,15 +3,14 @@
 import os
 import subprocess
 import sys
-import tomllib
 
 import pytest
-from packaging.requirements import Requirement
 from support.address_check import guarded_path
 from support.doc_pages import ROOT
 from support.install_commands import RECIPES
+from support.oldest_libraries import minimum_versions
 
-pytestmark = pytest.mark.skipif(sys.version_info >= (3, 13), reason="NumPy 1.26 has no wheels")
+pytestmark = pytest.mark.skipif(sys.version_info >= (3, 15), reason="NumPy 2.3 has no wheels")
 
 ESSENTIAL = [
     "tests/golden/test_bits.py",
@@ -25,27 +24,15 @@ ESSENTIAL = [
 BROAD = ["tests/unit/cli", "tests/unit/site", "tests/unit/reducer", "tests/unit/tools/verification"]
 
 
-def minimum_versions():
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    lines = project["dependencies"] + project["optional-dependencies"]["cli"]
-    return {
-        requirement.name: bound.version
-        for requirement in map(Requirement, lines)
-        for bound in requirement.specifier
-        if bound.operator == ">="
-    }
-
-
 @pytest.fixture
 def oldest(install):
     pins = " ".join(f"{name}=={version}.*" for name, version in minimum_versions().items())
-    # The tests import ml_dtypes, whose locked version needs NumPy 2.
-    return install(f"{pins} ml-dtypes", *RECIPES["join"])
+    return install(pins, *RECIPES["join"])
 
 
 def test_install_keeps_old_numpy_and_typer(oldest):
     output = oldest.python("import numpy, typer; print(numpy.__version__, typer.__version__)")
-    assert output.split() == ["1.26.4", "0.20.1"]
+    assert output.split() == ["2.3.2", "0.20.1"]
 
 
 def test_commands_show_help_and_usage_errors(oldest):
@@ -64,7 +51,7 @@ def test_commands_show_help_and_usage_errors(oldest):
     ],
 )
 def test_results_are_the_same(oldest, tests):
-    """NumPy 2 changed how scalars are promoted, which could change an encoding's bits."""
+    """Another release of NumPy could round differently, and so change an encoding's bits."""
     (packages,) = oldest.bin.parent.glob("lib/python*/site-packages")
     variables = os.environ | {"PYTHONPATH": guarded_path(packages)}
     # This Typer imports names that Click has deprecated since.

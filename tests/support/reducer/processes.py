@@ -14,7 +14,7 @@ import http.client, json, ssl, numpy, cryptography.hazmat.primitives.ciphers
 print(next(line for line in open("/proc/self/status") if line.startswith("VmHWM")).split()[1])
 """
 _CALIBRATED_BYTES = 39 * 10**6
-"""That program's resident size with Debian 12's Python 3.11, which the predictions assume."""
+"""That program's resident size as the planner assumes it. It changes only with ``INTERPRETER``."""
 
 
 def environment(server=None, **more):
