@@ -11,7 +11,6 @@ import torch
 import transformers
 from accelerate import DistributedType
 from accelerate.state import AcceleratorState, PartialState
-from training.cpu_fsdp import complete_cpu_backend
 from training.trainers import logged, make_trainer, texts
 from transformers import AutoModelForCausalLM
 from transformers.distributed import DistributedConfig
@@ -77,7 +76,6 @@ if __name__ == "__main__":
         config = DistributedConfig(fsdp_size=2)
         take_part("presharded", series["presharded"], {}, distributed_config=config)
     take_part("ddp", series["ddp"], {})
-    complete_cpu_backend()
     allow_fsdp_on_cpus()
     take_part("fsdp2", series["fsdp2"], fsdp_settings() | {"save_strategy": "steps"})
     torch.distributed.destroy_process_group()

@@ -22,7 +22,6 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from training import regression
-from training.cpu_fsdp import complete_cpu_backend
 from training.regression import Counter, Learner, make_model
 
 from gradsharding._site.training.ranks import join_ranks
@@ -230,7 +229,6 @@ def isolate(rank):
 
 
 def main():
-    complete_cpu_backend()
     dist.init_process_group("gloo")
     isolate(dist.get_rank())
     for number in count(1):
