@@ -103,7 +103,7 @@ def test_flower_app_matches_flowers_average(install):
         np.testing.assert_allclose(ours, theirs, atol=1e-5)
 
 
-@pytest.mark.parametrize("flower", ["flwr==1.29.*", "flwr==1.42.*", "flwr"])
+@pytest.mark.parametrize("flower", ["flwr==1.29.*", "flwr==1.47.*", "flwr"])
 @pytest.mark.parametrize("is_flower_first", [True, False])
 def test_everything_installs_beside_flower(install, flower, is_flower_first):
     commands = (flower, ".[all]") if is_flower_first else (".[all]", flower)

@@ -110,6 +110,7 @@ class StoreStrategy(FedAvg):
         train_config: ConfigRecord | None = None,
         evaluate_config: ConfigRecord | None = None,
         evaluate_fn: Callable[[int, ArrayRecord], MetricRecord | None] | None = None,
+        should_stop: Callable[[int, Result], bool] | None = None,
     ) -> Result:
         """Run the rounds.
 
@@ -121,6 +122,7 @@ class StoreStrategy(FedAvg):
             train_config: Configuration sent with training messages.
             evaluate_config: Configuration sent with evaluation messages.
             evaluate_fn: Server-side evaluation. Only this makes the server download each model.
+            should_stop: Ends the run after a round. Its result has the metrics, but no arrays.
 
         Returns:
             Flower's result, whose ``arrays`` are the final model. With ``initial_model`` and no
@@ -149,6 +151,8 @@ class StoreStrategy(FedAvg):
             assert evaluate_fn is not None
             return evaluate_fn(number, self.download())
 
+        # Older Flower releases lack this argument.
+        stopping = {} if should_stop is None else {"should_stop": should_stop}
         result = super().start(
             grid,
             ArrayRecord(),
@@ -157,6 +161,7 @@ class StoreStrategy(FedAvg):
             train_config,
             evaluate_config,
             evaluate if evaluate_fn is not None else None,
+            **stopping,
         )
         if self._is_stored and evaluate_fn is None:
             # This server may have too little memory for the model.

@@ -89,8 +89,8 @@ def legacy_client(context: Context):
 class LossyGrid(LocalGrid):
     """Loses every reply."""
 
-    def send_and_receive(self, messages, *, timeout=None):
-        super().send_and_receive(messages)
+    def push_messages(self, messages):
+        super().push_messages(messages)
         return []
 
 
@@ -147,6 +147,11 @@ def main(grid, context):
     strategy = stored()
     result = strategy.start(LossyGrid(client_app, 3), initial(), 1, train_config=config())
     report["lossy"] = described(strategy, result.arrays, result)
+    strategy = stored()
+    result = strategy.start(
+        grid, initial(), 3, train_config=config(), should_stop=lambda number, _: number == 2
+    )
+    report["stopped"] = described(strategy, result.arrays, result)
     try:
         Server(client_manager=SimpleClientManager(), strategy=stored()).fit(1, None)
     except ResourceError as error:

@@ -30,6 +30,7 @@ class LocalGrid:
     def __init__(self, client_app, nodes):
         self._client_app = client_app
         self._contexts = {}
+        self._replies = {}
         for partition in range(nodes):
             node_id = FIRST_NODE_ID + partition
             self._contexts[node_id] = _context(node_id, {"partition-id": partition})
@@ -37,9 +38,22 @@ class LocalGrid:
     def get_node_ids(self):
         return list(self._contexts)
 
+    def push_messages(self, messages):
+        message_ids = []
+        for message in messages:
+            received = _transmit(message)
+            message_id = message.object_id
+            for copy in (message, received):  # as Flower's grids do, since there is no setter
+                vars(copy.metadata)["_message_id"] = message_id
+            self._replies[message_id] = _transmit(self._reply_to(received))
+            message_ids.append(message_id)
+        return message_ids
+
+    def pull_messages(self, message_ids):
+        return [self._replies.pop(message_id) for message_id in message_ids]
+
     def send_and_receive(self, messages, *, timeout=None):
-        replies = [self._reply_to(_transmit(message)) for message in messages]
-        return [_transmit(reply) for reply in replies]
+        return self.pull_messages(self.push_messages(messages))
 
     def _reply_to(self, message):
         context = self._contexts[message.metadata.dst_node_id]

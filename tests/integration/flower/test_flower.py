@@ -104,6 +104,11 @@ def test_stored_updates_count_with_or_without_a_reply(report, bucket, run):
     assert sorted(one["weight"] for one in document["participants"]) == [10, 17, 24]
 
 
+def test_should_stop_ends_the_run_with_that_rounds_model(report):
+    assert list(report["stopped"]["train"]) == ["1", "2"]
+    np.testing.assert_allclose(report["stopped"]["layers"][0], report["stored"]["layers"][0])
+
+
 def test_update_with_nan_is_excluded(report, bucket):
     document = manifest(bucket, report["spoiled"]["key"])
     assert [len(document[name]) for name in ("participants", "excluded")] == [2, 1]

@@ -16,7 +16,7 @@ from gradsharding._site.flower_apps.project import Config
 from gradsharding._site.joining.errors import SetupError
 
 OLDEST_VERSION = "1.29"
-TESTED_VERSION = "1.42"
+TESTED_VERSION = "1.47"
 
 # Flower and its datasets library read these when they are imported.
 os.environ["FLWR_TELEMETRY_ENABLED"] = "0"

@@ -154,6 +154,11 @@ class MessageRun(StrategyRun):
                 f"{type(strategy).__name__}.start runs its own rounds with its own arguments. "
                 f"Give it the arguments of Strategy.start, {KEEP_SERVER}"
             )
+        if arguments.get("should_stop") is not None:
+            raise SetupError(
+                "the ServerApp passes should_stop to start(), but a series would run all its rounds "
+                f"without asking it. Remove that argument, {KEEP_SERVER}"
+            )
         super().__init__(strategy, arguments)
         self.weight_key = self.option("weighted_by_key", "num-examples")
         self._grid = arguments["grid"]

@@ -38,6 +38,7 @@ def cases(python, tmp_path_factory):
         ("secagg mod", "SecAgg+", "--secure"),
         ("query handler", "query.default", "@app.train()"),
         ("own messages", "own messages", "adapter"),
+        ("early stop", "should_stop", "Remove"),
         ("no strategy", "no rounds", "strategy.start"),
         ("crash", "ZeroDivisionError", "before its strategy"),
         ("message type", "train.warm", "config value"),

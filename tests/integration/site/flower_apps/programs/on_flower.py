@@ -34,6 +34,16 @@ class Grid:
             for message in messages
         ]
 
+    def push_messages(self, messages):
+        """Flower's newer strategies push and pull instead."""
+        for index, message in enumerate(messages):
+            vars(message.metadata)["_message_id"] = str(index)
+        self._replies = self.send_and_receive(messages)
+        return [message.metadata.message_id for message in messages]
+
+    def pull_messages(self, message_ids):
+        return self._replies
+
 
 folder = Path(sys.argv[1])
 project = tomllib.loads((folder / "pyproject.toml").read_text())

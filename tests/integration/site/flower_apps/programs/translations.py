@@ -39,6 +39,13 @@ class Decaying(new.FedAvgM):
         grid.send_and_receive(self.configure_train(1, initial_arrays, ConfigRecord(), grid))
 
 
+class Stopping(new.FedAvg):
+    """Takes ``should_stop`` also with a Flower that lacks it."""
+
+    def start(self, grid, initial_arrays, num_rounds=3, should_stop=lambda number, result: True):
+        grid.send_and_receive([])
+
+
 class Sending(new.FedAvg):
     def __init__(self, records, kind="train"):
         super().__init__()
@@ -179,6 +186,7 @@ cases = {
     "secagg mod": error_of(check_client, ClientApp(mods=[secaggplus_mod])),
     "query handler": error_of(check_client, queried),
     "own messages": translated(with_main(lambda grid, context: grid.send_and_receive([]))),
+    "early stop": replaced(Stopping()),
     "no strategy": translated(with_main(lambda grid, context: None)),
     "crash": translated(with_main(lambda grid, context: 1 / 0)),
     "message type": replaced(Sending(lambda node: {}, "train.warm")),
