@@ -35,8 +35,10 @@ def test_readme_trial(tmp_path):
     assert load(tmp_path / "trial/model.safetensors")["w"] == pytest.approx([7], abs=0.1)
 
 
-def test_custom_method_guide(tmp_path):
+def test_custom_method_guide_runs_twice(tmp_path):
     text = (ROOT / "docs/guides/custom-method.md").read_text()
+    with_other_data = text.replace("(20, 9)", "(200, 9)")
+    assert promised_output(text) not in run_with_python(with_other_data, tmp_path)
     assert promised_output(text) in run_with_python(text, tmp_path)
     assert "def fednova(" in (tmp_path / "fednova-trial/fednova.py").read_text()
     assert not (tmp_path / "trial").exists()  # the README's trial has that folder
