@@ -1,4 +1,4 @@
-"""Uploads over links that are slow, slow down or fail. Rates are in Mbit/s."""
+"""Transfers over links that are slow, slow down or fail. Rates are in Mbit/s."""
 
 import time
 
@@ -61,6 +61,25 @@ def test_upload_continues_after_an_outage(study, size, rate, seconds):
     study.link.restore()
 
     assert upload.finish() < 1.1 * SENT_ONCE
+    study.finish()
+
+
+def test_download_continues_after_an_outage(study):
+    study.expose(Nginx)
+    study.link.limit(20, "downlink")
+    study.start(40 * MB)
+    site = study.join()
+
+    site.wait_until(lambda: study.link.received_bytes > 0.6 * study.size)
+    study.link.cut()
+    time.sleep(20)
+    study.link.restore()
+    site.wait_for(TRAINED)
+
+    traffic = study.link.received_bytes / study.size
+    print(f"measured: {traffic:.2f} times the model's bytes")
+    assert traffic < 1.1 * SENT_ONCE
+    study.link.limit(1000, "downlink")
     study.finish()
 
 

@@ -56,8 +56,16 @@ class Link:
     @property
     def sent_bytes(self):
         """What has crossed the uplink. If that is limited, packet headers add about 5%."""
+        return self._bytes_on("uplink")
+
+    @property
+    def received_bytes(self):
+        """The same for the downlink."""
+        return self._bytes_on("downlink")
+
+    def _bytes_on(self, device):
         devices = Path(f"/proc/{self._router}/net/dev").read_text()
-        counters = devices.partition("uplink:")[2].split()
+        counters = devices.partition(f"{device}:")[2].split()
         return int(counters[8])
 
 
