@@ -8,8 +8,10 @@ import pytest
 from support.secure_kit import make_roster
 
 from gradsharding._site.federation.secure.ledger import Ledger
+from gradsharding._site.joining.local_folder import LocalFolder
 from gradsharding._site.transport.sources.model_folder import config_metadata
 from gradsharding.errors import ResourceError
+from gradsharding_reducer.folder_store.storage import UPLOAD_RECORD, Storage, new_name
 
 
 @pytest.fixture
@@ -47,3 +49,36 @@ def test_update_does_not_lose_the_mark_of_its_config(tmp_path, deny):
     deny(config)
     with pytest.raises(PermissionError):
         config_metadata(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["tensors.safetensors", "unconfirmed.safetensors"])
+def test_site_does_not_go_on_without_its_local_tensors(tmp_path, deny, name):
+    folder = LocalFolder(tmp_path)
+    deny(folder.path / name)
+    with pytest.raises(PermissionError):
+        folder.values()
+    with pytest.raises(PermissionError):
+        _ = folder.has_values
+
+
+def test_trial_keeps_the_parts_of_an_upload(tmp_path, deny):
+    storage = Storage(tmp_path)
+    storage.begin_run()
+    record = storage.uploads / new_name() / UPLOAD_RECORD
+    record.parent.mkdir()
+    record.touch()
+    deny(record)
+    with pytest.raises(PermissionError):
+        storage.remove_leftovers()
+    assert list(record.parent.iterdir()) == [record]
+
+
+def test_trial_takes_no_data_for_leftovers(tmp_path, deny):
+    storage = Storage(tmp_path)
+    storage.begin_run()
+    (storage.objects / "bucket").mkdir()
+    data = storage.write_data([b"model"], saves_memory=False)
+    deny(storage.objects / "bucket")
+    with pytest.raises(PermissionError):
+        storage.remove_leftovers()
+    assert (storage.data / data.name).read_bytes() == b"model"
