@@ -33,6 +33,7 @@ from support.e2e.private_cluster import ClusterError, PrivateCluster
 from support.e2e.release import Release
 from support.e2e.s3_proxy import own_address
 from support.e2e.training import POINTER, invite_members, model_key, upload_initial_model
+from support.unpinned_series import begin_unpinned
 
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.errors import StoreError
@@ -262,6 +263,7 @@ def run(cluster, options, stack):
     administrator = Administrator(namespace, release, federation.bucket, users, invitations, folder)
     injector = create_injector(cluster, administrator, Network(outages), options, stack)
     started = time.monotonic()
+    begin_unpinned(federation.bucket, series)
     namespace.apply(series)
     try:
         store_errors = train_under_faults(series, federation, invitations, injector)

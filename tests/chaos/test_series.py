@@ -13,6 +13,7 @@ from chaos.schedule import schedule
 from chaos.sites import build_series, sites_of
 from support.e2e.federation import Store
 from support.e2e.training import POINTER, invite_members, model_key, upload_initial_model
+from support.unpinned_series import begin_unpinned
 
 from gradsharding import sdk
 
@@ -26,6 +27,7 @@ def run_series(seaweedfs, folder, is_secure):
     federation = Store(seaweedfs.endpoint, keys, seaweedfs.region).federation()
     upload_initial_model(federation, 0.01)
     series = build_series(federation, ROUNDS, {"shards": 1}, is_secure)
+    begin_unpinned(federation.bucket, series)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("AWS_ACCESS_KEY_ID", seaweedfs.access_key)
         patch.setenv("AWS_SECRET_ACCESS_KEY", seaweedfs.secret_key)

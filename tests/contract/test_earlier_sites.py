@@ -14,6 +14,7 @@ from support.earlier_release import export
 from support.member_scenario import MODEL, PATIENCE
 from support.secure_kit import SERIES_ID, identity_of
 from support.sweeps import soak
+from support.unpinned_series import begin_unpinned
 
 from gradsharding.api.series import load_series
 
@@ -92,6 +93,7 @@ def test_earlier_sites_continue_from_the_remaining_model(desk, release, kind, di
             (desk.folder / f"{member['name']}.key").write_bytes(identity.to_pem())
     runner = CliRunner(desk, dict(KINDS[kind]))
     runner.apply(members, 4, minCount=3)
+    begin_unpinned(desk.bucket, runner.file)
     for name in NAMES:
         runner.invite(name, desk.folder / f"{name}.json", 3600)
     roster = load_series(runner.file.read_text(), "series.yaml").roster

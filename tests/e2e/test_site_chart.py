@@ -23,6 +23,7 @@ from support.tls_minio import TlsMinio
 
 from gradsharding import sdk
 from gradsharding._shared.documents.invitation import Invitation
+from gradsharding._shared.secure.model_digest import model_digest
 from gradsharding.api.series import parse_series
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -159,7 +160,8 @@ def test_operator_shows_a_trainer_that_exceeds_its_memory(runner, sites, place):
 
 @pytest.mark.soak
 def test_secure_sites_finish_with_durable_records(runner, own_operator, sites, place):
-    runner.changes = {"secureAggregation": {"id": SERIES_ID, "range": 8}}
+    digest = model_digest({}, [("w", "F32", [100])])
+    runner.changes = {"secureAggregation": {"id": SERIES_ID, "range": 8, "modelDigest": digest}}
     members = [site.member | {"publicKey": identity_of(site.name).public_key} for site in sites]
     runner.apply(members, 2, minCount=3)
     roster = parse_series(json.loads(runner.file.read_text())).roster.fingerprint

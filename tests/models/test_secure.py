@@ -15,6 +15,7 @@ from support.command_runs import Desk
 from support.e2e.waiting import wait_for
 from support.member_scenario import MODEL, PATIENCE, POINTER
 from support.secure_kit import SERIES_ID, identity_of, make_roster
+from support.unpinned_series import begin_unpinned
 
 from gradsharding.client import Federation
 from gradsharding.torch import load_aggregate, save_update
@@ -51,6 +52,7 @@ def federate(desk, model, is_secure):
             one |= {"publicKey": identity_of(name).public_key, "weight": EXAMPLES[name]}
     runner = CliRunner(desk, changes)
     runner.apply(members, ROUNDS, tensors={"exclude": FROZEN})
+    begin_unpinned(desk.bucket, runner.file)
     file = desk.folder / "model.safetensors"
     with ThreadPoolExecutor(len(EXAMPLES)) as pool, ExitStack() as stack:
         stack.callback(lambda: print(runner.output()))

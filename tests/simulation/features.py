@@ -8,6 +8,7 @@ import yaml
 from simulation.ledger import POINTER, model_key
 from support.secure_kit import SERIES_ID, identity_of
 
+from gradsharding._shared.secure.model_digest import model_digest
 from gradsharding.api.series import parse_series
 from gradsharding.api.series_template import SeriesTemplate
 
@@ -42,7 +43,9 @@ def secure(names):
         {"name": name, "publicKey": identity_of(name).public_key, "weight": weight_of(name)}
         for name in names
     ]
-    return {"members": roster, "secureAggregation": {"id": SERIES_ID, "range": 8}}
+    digest = model_digest({}, [("bias", "F32", [8])])
+    terms = {"id": SERIES_ID, "range": 8, "modelDigest": digest}
+    return {"members": roster, "secureAggregation": terms}
 
 
 @cache

@@ -213,7 +213,7 @@ class OperatorThread:
                 "choose_platform": self._choose_platform,
                 "resolve": lambda host: [],
                 "check_store": lambda bucket, prefix: None,
-                "check_shielding": lambda bucket, folder: Shielding(),
+                "check_shielding": lambda *_: Shielding(),
                 "clock": world.now,
                 "timing": timing or world.timing,
                 "round_timing": Timing(0.05, 0.05, 0.05, 0.001),

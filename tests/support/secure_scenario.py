@@ -13,6 +13,7 @@ import numpy as np
 import safetensors.numpy
 from support.e2e.waiting import wait_for
 from support.member_scenario import MODEL, PATIENCE, POINTER, Site
+from support.unpinned_series import begin_unpinned
 
 MOMENTUM = 0.5
 CHANGES = {
@@ -96,6 +97,7 @@ class SecureScenario:
         for name, site in self.sites.items():
             self.keys[name] = self._json("keygen", "-o", site.folder / "site.key")["public_key"]
         self._apply(USED[1])
+        begin_unpinned(self.bucket, self.runner.file)
         self.runner.start()
         for site in self.sites.values():
             self._join(site)

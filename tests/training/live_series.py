@@ -16,6 +16,7 @@ import urllib3
 from support.e2e.waiting import wait_for
 from support.member_scenario import MODEL, POINTER, series_spec
 from support.secure_kit import SERIES_ID, identity_of
+from support.unpinned_series import begin_unpinned
 
 from gradsharding._coordinator.rounds.state.timing import Timing
 from gradsharding._coordinator.series.access import MemberServices
@@ -115,6 +116,7 @@ class LiveSeries:
         tensors = initial.state_dict() if isinstance(initial, torch.nn.Module) else initial
         copies = {name: tensor.detach().clone().contiguous() for name, tensor in tensors.items()}
         self.bucket.put(MODEL.format(round=0), safetensors.torch.save(copies, metadata))
+        begin_unpinned(self.bucket, self.spec)
         for name in self.members:
             (folder / name).mkdir()
             self.invite(name)

@@ -22,8 +22,8 @@ def model_key(run: Run, number: int | str) -> str:
     return f"{run.name}/{number}/model.safetensors"
 
 
-def series_of(run: Run, examples: Sequence[int], folder: Path) -> dict[str, Any]:
-    """Return the resource. With masks, also create each site's key in ``folder``."""
+def series_of(run: Run, examples: Sequence[int], folder: Path, digest: str) -> dict[str, Any]:
+    """Return the resource. With masks, pin the model's ``digest``, and create each site's key in ``folder``."""
     updates = {
         "bucket": BUCKET,
         "prefix": f"{run.name}/{{round}}/updates/",
@@ -43,7 +43,7 @@ def series_of(run: Run, examples: Sequence[int], folder: Path) -> dict[str, Any]
         case "Int8" | "Int4":
             spec["compression"] = run.variant
         case "masks":
-            spec["secureAggregation"] = {"id": os.urandom(16).hex()}
+            spec["secureAggregation"] = {"id": os.urandom(16).hex(), "modelDigest": digest}
             for member, weight in zip(spec["members"], examples, strict=True):
                 member["publicKey"] = create_identity(folder / f"{member['name']}.key").public_key
                 member["weight"] = weight

@@ -26,6 +26,7 @@ from suites.options.forking import results_of
 from suites.options.pacing import MERGE_STEP, RUNNER, PacedSite, Positions
 from suites.options.resource import model_key, series_of
 
+from gradsharding._shared.secure.model_digest import model_digest
 from gradsharding._tools.running.series import SeriesCallbacks, execute_series
 from gradsharding._tools.session.progress import ProgressReporter
 from gradsharding._tools.session.runtime import Runtime
@@ -80,7 +81,9 @@ class Workload:
     def _train(self, run: Run, folder: Path) -> dict[str, Any]:
         os.environ["XDG_STATE_HOME"] = str(folder)  # for the sites' pins of the roster
         shares = fashion_data.dirichlet_split(self._labels, len(SITES), SPLITS[run.split], run.seed)
-        resource = series_of(run, [len(share) for share in shares], folder)
+        tensors = mlp.new_model(run.seed).state_dict()
+        digest = model_digest({}, [(name, "F32", value.shape) for name, value in tensors.items()])
+        resource = series_of(run, [len(share) for share in shares], folder, digest)
         roster = parse_series(resource).roster
         positions = Positions()
         calls = {RUNNER: partial(_coordinate, run, resource, folder, positions)}

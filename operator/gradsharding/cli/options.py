@@ -29,7 +29,7 @@ Insecure = Annotated[
     typer.Option(
         "--insecure",
         help="Accept a store on which sites could reach each other's objects, or plain HTTP "
-        "outside a private network.",
+        "to an IP address other than loopback, or to a public host name.",
     ),
 ]
 Json = Annotated[

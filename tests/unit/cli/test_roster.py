@@ -10,6 +10,7 @@ from support.access_world import World, series
 from support.memory_store import MemoryStore
 from support.series_kit import series as resource
 from support.stepped_series import model_key
+from support.unpinned_series import begin_unpinned
 
 from gradsharding._shared.secure.model_digest import model_digest
 from gradsharding.api.series import parse_series
@@ -68,6 +69,7 @@ def start(world, folder, **settings):
     )
     document["spec"]["template"] = series().template
     spec = parse_series(document)
+    begin_unpinned(world.bucket, spec)
     invitation = world.invite("site-0", spec)
     world.open(world.session(spec))
     file = folder / "site.json"

@@ -75,6 +75,7 @@ class Entry:
     url: str = field(default="", kw_only=True, repr=False)
     """The stored URL of the document itself, from which its site gets all others."""
     is_for_secret: bool = field(default=False, kw_only=True)
+    is_insecure: bool | None = field(default=None, kw_only=True)
 
 
 class Documents:
@@ -174,6 +175,7 @@ class Documents:
                 host=urlsplit(document.invitation.url).netloc,
                 url=document.invitation.url,
                 is_for_secret=document.is_for_secret,
+                is_insecure=document.is_insecure,
             )
         self._known[key] = (etag, entry)
 

@@ -164,6 +164,17 @@ class Receipts:
             offer.receipts = list(rejected.values())
         return offer
 
+    def unusable(self, pointer: Pointer | None, grant: Grant) -> tuple[str, ...]:
+        """Return those of the pointer's unusable ETags that are a member's own."""
+        if pointer is None or not pointer.unusable:
+            return ()
+        etags = (self._stored_etag(location.key) for _, location in grant.writes)
+        return tuple(etag for etag in etags if etag is not None and etag in pointer.unusable)
+
+    def _stored_etag(self, key: str) -> str | None:
+        # Unlike a HEAD request, a listing works however the member encrypted or labeled the object.
+        return next((info.etag for info in self._updates.list(key) if info.key == key), None)
+
     @contextmanager
     def unless_optional(self, grant: Grant) -> Iterator[None]:
         """Raise the store's refusal to manage uploads only if a single PUT cannot replace them."""
@@ -269,8 +280,7 @@ class Receipts:
         has_receipt = any(receipt.round == number for receipt in entry.receipts)
         if (is_new_round or is_open) and not has_receipt and rejected is None:
             return _Finding(None, False, is_open, strays)
-        # Unlike a HEAD request, a listing works however the member encrypted or labeled the object.
-        etag = next((info.etag for info in self._updates.list(key) if info.key == key), None)
+        etag = self._stored_etag(key)
         if rejected is not None and rejected.etag == etag:
             # A second update under the same masks would reveal its difference from the first.
             return _Finding(rejected, pointer.roster is not None, is_open, strays)

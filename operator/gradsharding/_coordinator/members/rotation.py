@@ -6,6 +6,7 @@ a rotation that happened while none ran.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from urllib.parse import parse_qsl, urlsplit
 
 from gradsharding._coordinator.members.documents import Entry, concurrently
 from gradsharding._shared.store import Bucket
@@ -13,9 +14,14 @@ from gradsharding._shared.store.credentials import Credentials
 
 
 class SigningKeys:
-    """The keys of ``home``, the bucket of the documents. Every method may raise StoreError."""
+    """The keys of ``home``, the bucket of the documents. Every method may raise StoreError.
 
-    def __init__(self, home: Bucket, clock: Callable[[], float]) -> None:
+    ``check`` raises if URLs with the current keys would expose the members.
+    """
+
+    def __init__(self, home: Bucket, clock: Callable[[], float], check: Callable[[], None]) -> None:
+        self._check_shielding = check
+        self._shielding_key: str | None = None
         self._home = home
         self._clock = clock
         self._adopted: Credentials | None = None
@@ -36,6 +42,15 @@ class SigningKeys:
             return False
         return _keys(self._home.signing_credentials()) != _keys(self._adopted)
 
+    def check_takeover(self, listed: Mapping[str, Sequence[Entry]]) -> None:
+        """Run ``check`` before these keys replace others, because a policy binds only its user."""
+        assert self._adopted is not None
+        own = self._adopted.access_key
+        protected = (entries[-1] for entries in listed.values() if entries[-1].is_insecure is False)
+        if own != self._shielding_key and any(_has_other_key(entry, own) for entry in protected):
+            self._check_shielding()
+            self._shielding_key = own
+
     def with_lapses(self, listed: Mapping[str, Sequence[Entry]]) -> dict[str, list[Entry]]:
         """Make each member's current document expired and due if the store rejects its URL."""
         current = [entries[-1] for entries in listed.values()]
@@ -50,6 +65,11 @@ class SigningKeys:
             return entry
         record = replace(entry.record, due=0)
         return replace(entry, record=record, expires=int(record.signed))
+
+
+def _has_other_key(entry: Entry, access_key: str) -> bool:
+    credential = dict(parse_qsl(urlsplit(entry.url).query)).get("X-Amz-Credential")
+    return credential is not None and not credential.startswith(f"{access_key}/")
 
 
 def _keys(credentials: Credentials) -> tuple[str, ...]:

@@ -33,6 +33,7 @@ class MemberServices:
         clock: Callable[[], float] = time.time,
         *,
         fills_secrets: bool = False,
+        check_keys: Callable[[], None] = lambda: None,
     ) -> None:
         self._monotonic = monotonic_for(clock)
         # A site keeps the invitation that expires last, so its time must not follow a wrong clock.
@@ -50,6 +51,7 @@ class MemberServices:
             unscored=self._evaluations.unscored_by,
             deadlines=self._evaluations.deadlines,
             scored_since=lambda: self._evaluations.scored_since,
+            check_keys=check_keys,
         )
         # Reading through the session's writer would defeat the condition of its next write.
         self._reader = PointerWriter(series, pointer)
@@ -172,12 +174,14 @@ class MemberServices:
         """Check whether a member has an invitation from ``invite``, even an expired one."""
         return self._keeper.has_issued(member)
 
-    def invite(self, member: str, lifetime: int, replaces: bool) -> Issued:
+    def invite(
+        self, member: str, lifetime: int, replaces: bool, *, is_insecure: bool | None = None
+    ) -> Issued:
         """Issue an invitation that works at once; see ``AccessKeeper.invite``."""
         pointer = self._reader.read()
         self._check_size_for_invitation(pointer)
         self._evaluations.catch_up(pointer)
-        return self._keeper.invite(member, pointer, lifetime, replaces)
+        return self._keeper.invite(member, pointer, lifetime, replaces, is_insecure=is_insecure)
 
     def _check_size_for_invitation(self, pointer: Pointer | None) -> None:
         series = self._series

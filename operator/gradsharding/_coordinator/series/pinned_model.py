@@ -5,11 +5,13 @@ from collections.abc import Sequence
 
 from gradsharding._coordinator.rounds.collection.expected_model import ExpectedModel
 from gradsharding._coordinator.rounds.results import committed_manifest
+from gradsharding._coordinator.series.outdated_spec import recent_rounds
 from gradsharding._coordinator.series.pointer.contents import initial_config
-from gradsharding._coordinator.series.records import read_record
+from gradsharding._coordinator.series.progress import SeriesProgress
+from gradsharding._coordinator.series.records import SECURE_ID, read_record
 from gradsharding._shared.secure.model_digest import model_digest
 from gradsharding._shared.store import Bucket
-from gradsharding.api.pointer import Model
+from gradsharding.api.pointer import Model, Pointer, SeriesState
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning, ResourceError
 from gradsharding.errors.reason import WarningCode
@@ -31,22 +33,34 @@ def unpinned_warnings(series: SeriesSpec) -> tuple[ModelWarning, ...]:
 
 
 def check_model_digest(
-    series: SeriesSpec, output: Bucket, number: int, model: Model | None
+    series: SeriesSpec,
+    output: Bucket,
+    progress: SeriesProgress,
+    stored: Pointer | None,
+    model: Model | None,
 ) -> None:
-    """Raise ResourceError if sites would refuse ``model``, from which round ``number`` starts.
+    """Raise ResourceError if sites would refuse ``model``, or if a new series does not pin it.
 
     Reads the config files and the model's header. Raises StoreError.
     """
-    pinned = None if series.secure is None else series.secure.model_digest
-    if pinned is None or model is None:
+    if series.secure is None or model is None:
         return
-    if read_record(output, series.output_key(number)) is not None:
+    assert progress.current is not None
+    if read_record(output, series.output_key(progress.current)) is not None:
         return  # the round has started, and keeps its roster whatever the spec says now
+    pinned = series.secure.model_digest
+    if pinned is None and _has_begun(series, output, progress, stored):
+        return
     header = ExpectedModel(output, model.key).header
     if header is None:
         return  # the round reports an unusable base
     config = _config_hashes(output, model, _config_names(series, output, model))
     actual = model_digest(config, (tensor[:3] for tensor in header.tensors))
+    if pinned is None:
+        raise ResourceError(
+            "a new secure series must pin its model, or sites have to trust the coordinator with "
+            f"its config files: set spec.secureAggregation.modelDigest to {actual}"
+        )
     if actual != pinned:
         raise ResourceError(
             f"spec.secureAggregation.modelDigest is {pinned}, but the tensor layout and config "
@@ -54,6 +68,23 @@ def check_model_digest(
             "it. Restore the files, or set that digest and have every site pin the new "
             f"fingerprint. The config files are: {listed(list(config)) or 'none'}"
         )
+
+
+def _has_begun(
+    series: SeriesSpec, output: Bucket, progress: SeriesProgress, stored: Pointer | None
+) -> bool:
+    """Return whether a round has opened under the series' ID, so that sites have pinned a roster."""
+    assert series.secure is not None
+    if progress.current != series.first_round:
+        return True
+    if stored is not None and stored.roster is not None:
+        # A series that is suspended before its first round has a pointer too.
+        is_waiting = (stored.round, stored.state) == (series.first_round, SeriesState.AGGREGATING)
+        if stored.roster.id == series.secure.id and not is_waiting:
+            return True
+    keys = map(series.output_key, recent_rounds(series, progress, stored))
+    records = (read_record(output, key) for key in keys)
+    return any(record and record.immutable.get(SECURE_ID) == series.secure.id for record in records)
 
 
 def _config_names(series: SeriesSpec, output: Bucket, model: Model) -> Sequence[str]:

@@ -151,6 +151,9 @@ class AccessDocument:
             Unix seconds, by the model's key. Empty if the runner's release does not say.
         is_for_secret: Whether only the operator has invited the member. It may have withheld the
             invitation from the member's Secret.
+        is_insecure: Whether ``invite --insecure`` has accepted a store that does not shield the
+            member. None if the release that invited it does not say.
+        unusable: The ETags of the member's own unusable updates, if the pointer withholds them.
     """
 
     invitation: Invitation
@@ -164,6 +167,8 @@ class AccessDocument:
     backlog: tuple[UnscoredModel, ...] = ()
     scores_due: dict[str, int] = field(default_factory=dict)
     is_for_secret: bool = False
+    is_insecure: bool | None = None
+    unusable: tuple[str, ...] = ()
 
     def all_urls(self) -> list[str]:
         """List every URL of the document. Treat them as secrets."""
@@ -195,6 +200,10 @@ class AccessDocument:
             document["is_certain"] = self.is_certain
         if self.is_for_secret:
             document["is_for_secret"] = True
+        if self.unusable:
+            document["unusable"] = self.unusable
+        if self.is_insecure is not None:
+            document["is_insecure"] = self.is_insecure
         return json.dumps(document).encode()
 
 
@@ -309,6 +318,9 @@ def _access(document: dict[str, Any]) -> AccessDocument | Revocation:
     backlog = _rows(document, "backlog") if "backlog" in document else []
     if not isinstance(scores_due := document.get("scores_due", {}), dict):
         raise TypeError("scores_due: expected an object")
+    unusable = document.get("unusable", [])
+    if not isinstance(unusable, list) or not all(isinstance(etag, str) for etag in unusable):
+        raise TypeError("unusable: expected a list of ETags")
     return AccessDocument(
         _invitation(document),
         _count(document, "renew_at"),
@@ -321,4 +333,6 @@ def _access(document: dict[str, Any]) -> AccessDocument | Revocation:
         tuple(map(_unscored_model, backlog)),
         {key: _count(scores_due, key) for key in scores_due},
         document.get("is_for_secret") is True,
+        document["is_insecure"] is True if "is_insecure" in document else None,
+        tuple(unusable),
     )

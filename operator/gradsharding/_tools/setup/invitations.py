@@ -86,7 +86,7 @@ def invite(
             or is suspended.
         replace: Revoke the member's earlier invitation. Otherwise, both give the same access.
         insecure: Issue a first invitation even if members could reach each other's objects, or
-            would use plain HTTP outside a private network.
+            would use plain HTTP to an IP address other than loopback, or to a public host name.
         endpoint: Overrides the store's URL. Members use `store.publicEndpoint` if it is set.
         profile: The AWS profile to sign with. Defaults to the standard credential lookup.
 
@@ -154,7 +154,9 @@ def execute_invite(
         if checks_gateway and (first.store.public_endpoint or not is_direct):
             warnings += gateway_warnings(series, bench)
         warnings += _port_forward_warnings(first, runtime)
-        issued = access.invite(member, round(hours * 3600), replaces)
+        # Renewing an invitation despite a fault does not accept that fault for the runner.
+        is_insecure = None if fault and not insecure else insecure
+        issued = access.invite(member, round(hours * 3600), replaces, is_insecure=is_insecure)
         warnings += issued.warnings
         invitation = with_origin(issued.invitation, series)
         warnings += credentials_warnings(home.signing_credentials(), time.time())

@@ -94,7 +94,7 @@ def issue_urls(
             such as `"20GiB"`. By default an update is a single PUT of at most 5 GiB.
         rounds: The first and last round of a series, inclusive. Defaults to all, at most 1,000.
         insecure: Issue the URLs even if clients could reach each other's objects, or would use
-            plain HTTP outside a private network.
+            plain HTTP to an IP address other than loopback, or to a public host name.
         endpoint: Overrides the store's URL.
         public_endpoint: The store's URL for clients, if it differs from `endpoint`.
         region: Overrides the region of the resource or of the AWS configuration.
@@ -180,8 +180,9 @@ def execute_issue(
             f"{prefix.removesuffix('/')}.doctor/",
             options.addressing_style,
             spec,
+            public_endpoint,
         )
-        _refuse_insecure_store(target, public_endpoint, runtime)
+        _refuse_insecure_store(target, runtime)
     issuer = Issuer(store, timedelta(hours=hours), public, on_warning=on_warning)
     if spec is not None and request.models:
         output = _open_output(spec, options)
@@ -198,13 +199,11 @@ def execute_issue(
     return IssuedUrls(sets, files, min(urls.expires for urls in sets.values()))
 
 
-def _refuse_insecure_store(
-    target: CheckTarget, public_endpoint: str | None, runtime: Runtime
-) -> None:
+def _refuse_insecure_store(target: CheckTarget, runtime: Runtime) -> None:
     shielding = Shielding()
     with suppress(StoreRefused):  # the issuer may be allowed nothing but the uploads
         shielding = examine_shielding(runtime.open_bench(target, runtime.profile))
-    if fault := shielding.fault(public_endpoint or target.endpoint):
+    if fault := shielding.fault(target.public_endpoint or target.endpoint):
         raise InsecureStore(fault, is_cli=runtime.is_cli)
 
 

@@ -142,8 +142,9 @@ class Reason(StrEnum):
         "`GRADSHARDING_ALLOWED_ENDPOINTS` (Helm: `allowedEndpoints`).")
     STORE_UNSUPPORTED = (
         "StoreUnsupported",
-        blocked("Conditional PUTs are not atomic: eight concurrent ones had no single winner.",
-                "Use AWS S3, SeaweedFS 4.47 or later, or MinIO with one server pool."),
+        blocked("Conditional PUTs are not atomic: eight concurrent ones had no single winner. Or a "
+                "runner's new keys would let the members of a series reach each other's objects.",
+                "Use AWS S3, SeaweedFS 4.47 or later, or MinIO with one server pool and our policy."),
         error(4, "The store lacks a required feature.", "Run `gradsharding doctor`."))
     TOO_MANY_OBJECTS = (
         "TooManyObjects",

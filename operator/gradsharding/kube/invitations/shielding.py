@@ -5,16 +5,18 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from gradsharding._coordinator.members.shielding import check_folder
 from gradsharding._shared.store import Bucket
 from gradsharding._shared.store.checks.shielding import Shielding
 from gradsharding._shared.threads import in_thread
 from gradsharding.api.series import SeriesSpec
+from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import StoreError
 
 log = logging.getLogger(__name__)
 
-CheckShielding = Callable[[Bucket, str], Shielding]
-"""Checks a bucket with test objects in a folder. Raises StoreError."""
+CheckShielding = Callable[[Bucket, str, str | None], Shielding]
+"""Checks a bucket with test objects in a folder, also at the sites' address. Raises StoreError."""
 
 RETRY_SECONDS = 600.0
 INSECURE = "gradsharding.dev/insecure"
@@ -26,10 +28,19 @@ def accepts_insecure_store(body: Mapping[str, Any]) -> bool:
 
 
 class ShieldingCheck:
-    """Checks each connection and key once. Only a check that did not pass is repeated."""
+    """Checks each connection and key once. Only a check that did not pass is repeated.
 
-    def __init__(self, check: CheckShielding, monotonic: Callable[[], float]) -> None:
+    ``site_endpoint`` returns the sites' address, if the operator may send requests there.
+    """
+
+    def __init__(
+        self,
+        check: CheckShielding,
+        monotonic: Callable[[], float],
+        site_endpoint: Callable[[RoundSpec], str | None],
+    ) -> None:
         self.result = Shielding()
+        self._site_endpoint = site_endpoint
         self._check = check
         self._monotonic = monotonic
         self._checked: tuple[Bucket, int] | None = None
@@ -51,14 +62,18 @@ class ShieldingCheck:
             return
         self._checked = (output, rotations)
         self._due = self._monotonic() + RETRY_SECONDS
-        folder = f"{series.output_key(series.first_round)}.doctor/"
         try:
-            self.result = await in_thread(lambda: self._check(output, folder))
+            self.result = await in_thread(lambda: self.run(series, output))
         except StoreError as error:  # the series itself reports a store that stays unusable
             log.info("series %s: cannot check that members are shielded: %s", series.name, error)
             return
         if not self.result.problem:
             self._due = math.inf
+
+    def run(self, series: SeriesSpec, output: Bucket) -> Shielding:
+        """Check at once, and leave ``result`` alone. It blocks, and raises StoreError."""
+        endpoint = self._site_endpoint(series.round(series.first_round, None))
+        return self._check(output, check_folder(series), endpoint)
 
     def forget(self) -> None:
         """Drop the result, because the operator no longer invites any member."""

@@ -24,7 +24,7 @@ from gradsharding._shared.store.wire.checked_pool import CheckHost
 from gradsharding._shared.threads import in_thread
 from gradsharding.api.platforms import Declaration, declared
 from gradsharding.api.spec import VIRTUAL_HOST, RoundSpec
-from gradsharding.errors import RoundFailed
+from gradsharding.errors import RoundFailed, StoreError
 from gradsharding.kube.runtime.api import KubeApi
 from gradsharding.kube.runtime.endpoints import check_endpoint, checked_addresses
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable, text
@@ -154,6 +154,22 @@ class DriverFactory:
                     check(self.api_servers, self.resolve, bucket)
 
         await in_thread(check_all)
+
+    def site_endpoint(self, spec: RoundSpec) -> str | None:
+        """Return the address that sites use, if the operator may send requests there. It blocks."""
+        store = spec.store
+        if store.public_endpoint is None:
+            return None
+        allowed = self.settings.allowed_endpoints
+        check = partial(
+            check_endpoint, "publicEndpoint", store.public_endpoint, store.region, allowed
+        )
+        bucket = spec.output.bucket if store.addressing_style == VIRTUAL_HOST else None
+        try:
+            check(self.api_servers, self.resolve, bucket)
+        except StoreError:
+            return None
+        return store.public_endpoint
 
     def open_bucket(self, spec: RoundSpec, name: str, keys: RotatingKeys, ca: str) -> Bucket:
         """Open one of a round's buckets. Raises StoreRefused if the store settings are invalid.

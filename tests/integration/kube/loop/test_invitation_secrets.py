@@ -55,7 +55,7 @@ def until_warned(training, text):
 def test_rounds_cause_no_request_for_secrets_and_no_further_check(world, training):
     folders = []
 
-    def check(_bucket, folder):
+    def check(_bucket, folder, _endpoint):
         folders.append(folder)
         return Shielding("no policy")
 

@@ -13,6 +13,7 @@ from support.operator_series import Training
 from support.operators import FAST, KEYS
 from support.round_kit import keys_under, tensors, upload
 from support.secure_kit import SERIES_ID, MemoryRound, identity_of, make_roster
+from support.unpinned_series import begin_unpinned
 
 from gradsharding._shared.secure.phases import Phase, message_key
 
@@ -106,6 +107,7 @@ def test_secure_round_keeps_its_phase_through_a_restore_and_a_new_endpoint(world
         initialModel={"key": "digits/0.safetensors"},
         template={"updates": UPDATES | {"deadlineSeconds": 600}},
     )
+    begin_unpinned(world.bucket, training.get())
     for name in names:
         world.bucket.put(message_key(PREFIX, Phase.KEYS, name), sites.step(name, Phase.KEYS))
 

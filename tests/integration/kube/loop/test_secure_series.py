@@ -6,6 +6,7 @@ from support.member_series import UPDATES
 from support.operator_series import Training
 from support.round_kit import tensors
 from support.secure_kit import SERIES_ID, MemoryRound, identity_of, make_roster
+from support.unpinned_series import begin_unpinned
 
 from gradsharding._shared.secure.model_digest import model_digest
 from gradsharding._shared.secure.phases import Phase, message_key, published_key
@@ -32,6 +33,7 @@ def test_round_below_threshold_is_never_run_again(world, eager):
     )
     for name in NAMES:
         world.bucket.put(message_key(PREFIX, Phase.KEYS, name), sites.step(name, Phase.KEYS))
+    begin_unpinned(world.bucket, training.get())
     operator = world.operator()
     until_awaited(training, list(NAMES), "(Shares)")
     assert training.events("ModelNotPinned")[0][0] == "Warning"
@@ -65,6 +67,7 @@ def test_open_round_can_be_abandoned(world, eager):
         initialModel={"key": "digits/0.safetensors"},
         template={"updates": UPDATES | {"deadlineSeconds": 600}},
     )
+    begin_unpinned(world.bucket, training.get())
     world.operator()
     until_awaited(training, list(NAMES), "(Keys)")
     training.patch(discardedRounds=[1])

@@ -10,6 +10,7 @@ from support.access_world import BOTH, COLLECTING, HOUR, POINTER, World, series
 from support.memory_store import MemoryStore
 from support.round_kit import keys_under, manifest
 from support.stepped_series import model_key, update_key
+from support.unpinned_series import begin_unpinned
 
 from gradsharding._coordinator.members.expiry import marks_key, read_marks
 from gradsharding._coordinator.members.keeper import POLL_SECONDS
@@ -44,6 +45,7 @@ def after_outage(world, seconds=HOUR, spec=None, names=BOTH):
     """Invite members, open round 1, and start a new runner some time later."""
     for name in names:
         world.invite(name, spec)
+    begin_unpinned(world.bucket, spec or series())
     world.open(world.session(spec or series()))
     world.clock.now += seconds
     return restarted(world, spec)

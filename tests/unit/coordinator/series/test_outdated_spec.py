@@ -66,3 +66,41 @@ def test_noise_cannot_be_lowered_by_discarding_the_round_that_had_it():
         with pytest.raises(SeriesBlocked, match=r"round 2 .* at least 6\.0") as caught:
             world.open(world.session(with_aggregation(noisy(0.6), discardedRounds=[2])))
         assert caught.value.reason is Reason.INVALID_SPEC
+
+
+def continued(aggregation, first, model):
+    return series(
+        template=series().template | {"aggregation": aggregation},
+        firstRound=first,
+        initialModel={"key": model_key(model)},
+    )
+
+
+@pytest.mark.parametrize("first", [2, 3, 10])
+@pytest.mark.parametrize("has_opened", [False, True], ids=["at once", "as a correction"])
+def test_continuation_keeps_the_noise(first, has_opened):
+    with MemoryStore() as store:
+        world = World(store)
+        session = world.session(with_aggregation({}))
+        world.open(session)
+        world.commit(session)
+        world.open(world.session(with_aggregation(noisy(6))))
+        world.bucket.put("2/updates/north.safetensors", b"update")
+        if has_opened:
+            world.open(world.session(continued(noisy(6), first, 1)))
+            if first == 10:
+                world.bucket.put("10/updates/north.safetensors", b"update")
+        with pytest.raises(SeriesBlocked, match=r"at least 6\.0"):
+            world.open(world.session(continued({}, first, 1)))
+        world.open(world.session(continued(noisy(6), first, 1)))
+
+
+def test_continuation_drops_noise_that_no_site_has_met():
+    with MemoryStore() as store:
+        world = World(store)
+        world.open(world.session(with_aggregation(noisy(6))))
+        world.open(world.session(continued({}, 2, 0)))
+        world.bucket.put("2/updates/north.safetensors", b"update")
+        restarted = world.session(continued({}, 2, 0))
+        world.open(restarted)
+        assert restarted.pointer.stored.round == 2

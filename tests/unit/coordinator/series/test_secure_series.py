@@ -17,6 +17,7 @@ from support.pointer_schema import check_pointer
 from support.pointers import write_pointer
 from support.round_kit import Clock, keys_under, make_round, manifest, run
 from support.stepped_series import initial_tensors, model_key, update_key
+from support.unpinned_series import begin_unpinned
 
 from gradsharding._coordinator.planning.sizing.tuning import Tuning
 from gradsharding._coordinator.rounds.results import ended_manifest
@@ -62,6 +63,7 @@ def world():
 
 
 def opened(world, spec):
+    begin_unpinned(world.bucket, spec)
     session = world.session(spec)
     world.open(session)
     return session
@@ -367,3 +369,24 @@ def test_pinned_config_files_are_never_left_out_of_the_pointer(world):
         world.bucket.put(f"0/{number:0220}.json", b"{}")
     with pytest.raises(ResourceError, match="301 config files"):
         write_pointer(world.bucket, pinned(), SeriesState.COLLECTING, 1)
+
+
+def test_new_series_must_pin_its_model(world):
+    for spec in (series(suspend=True), series()):
+        with pytest.raises(SeriesBlocked, match=f"modelDigest to {digest_of(b'{}')}"):
+            world.open(world.session(spec))
+        write_pointer(world.bucket, spec, AGGREGATING, 1, None)
+    world.open(world.session(pinned()))
+    assert pointer(world).roster == pinned().roster
+
+
+@pytest.mark.parametrize("has_pointer", [True, False])
+def test_continuation_needs_no_digest_if_it_keeps_the_id(world, has_pointer):
+    opened(world, series())
+    world.bucket.delete([POINTER])
+    with pytest.raises(SeriesBlocked, match="must pin"):
+        world.open(world.session(series(4, {"id": "other"}, firstRound=2)))
+    if has_pointer:
+        opened(world, series())
+    world.open(world.session(series(firstRound=2)))
+    assert (pointer(world).round, pointer(world).roster) == (2, series().roster)

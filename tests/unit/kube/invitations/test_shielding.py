@@ -17,13 +17,13 @@ def test_check_is_repeated_only_until_it_passes_and_for_new_keys():
     results = [FAILED, StoreUnreachable("down"), PASSED, FAILED]
     clock = Clock()
 
-    def examine(_bucket, _folder):
+    def examine(*_place):
         result = results.pop(0)
         if isinstance(result, Exception):
             raise result
         return result
 
-    check = ShieldingCheck(examine, clock)
+    check = ShieldingCheck(examine, clock, lambda _spec: None)
 
     def after(seconds, rotations=1):
         clock.now += seconds

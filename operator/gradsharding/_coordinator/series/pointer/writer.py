@@ -10,9 +10,11 @@ from __future__ import annotations
 import hashlib
 import logging
 import re
+import secrets
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from gradsharding._shared.documents.withheld import parse_withheld, withheld_json, withheld_key
 from gradsharding._shared.store.preflight import MINIO_POOLS
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.errors import ResourceError, StoreRefused
@@ -34,7 +36,7 @@ class PointerWriter:
         self._series = series
         self._bucket = bucket
         self.stored: Pointer | None = None
-        """The pointer as last read."""
+        """The pointer as last read, with the ETags that the stored one withholds."""
         self._etag: str | None = None
         """None if no pointer existed."""
         self._unexplained = 0
@@ -97,6 +99,9 @@ class PointerWriter:
                     f"is {stored or 'unset'}. That field is immutable: restore it, change "
                     "spec.pointer.key, or delete the old pointer"
                 )
+        if pointer.withheld is not None:
+            etags = parse_withheld(self._bucket.get(withheld_key(key, pointer.withheld)) or b"")
+            pointer = replace(pointer, unusable=etags, withheld=None)
         self.stored = pointer
         self._etag = info.etag
         return pointer
@@ -120,9 +125,14 @@ class PointerWriter:
         assert self._series.pointer is not None
         name = self._series.name
         key = self._series.pointer.key
-        body = pointer.to_json()
+        published = pointer
+        if pointer.unusable and self._series.has_noise:
+            withheld = secrets.token_hex(8)  # a hash of the ETags would confirm a guess too
+            bucket.put(withheld_key(key, withheld), withheld_json(pointer.unusable))
+            published = replace(pointer, unusable=(), withheld=withheld)
+        body = published.to_json()
         etag = self._etag
-        self.expect(pointer)
+        self.expect(published)
         is_written = bucket.put_new(key, body) if etag is None else bucket.put_over(key, body, etag)
         # A retried request is rejected if its first response was lost.
         if self.read() == pointer or is_written:

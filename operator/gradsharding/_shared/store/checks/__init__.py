@@ -75,7 +75,8 @@ FACTS: tuple[Fact, ...] = (
          without="a compromised client or function with such a URL can read every object that the "
          "signing credentials can read"),
     Fact("minio-policy", "If the store is MinIO, it denies unsigned trailers and archive extraction.",
-         f"{_MINIO_USER}; if you do, upgrade MinIO to its version of February 2026",
+         f"{_MINIO_USER}; a MinIO from before February 2026, such as that of January 2025, may also "
+         "need a proxy that responds with 403 to the header X-Amz-Meta-Snowball-Auto-Extract",
          minio_policy.risky_uploads_are_denied,
          without="anyone who has seen a presigned URL can overwrite every object that the signing "
          "credentials can write"),

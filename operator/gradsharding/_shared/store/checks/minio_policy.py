@@ -7,6 +7,7 @@ not try the flaws: it sends one ordinary, validly signed upload of each kind, an
 """
 
 from gradsharding._shared.store.checks.bench import LIFETIME, Bench, Exposed, Untried, same
+from gradsharding._shared.store.checks.site_bench import as_site
 
 _TRAILER_HEADERS = {
     "content-encoding": "aws-chunked",
@@ -25,7 +26,11 @@ def risky_uploads_are_denied(bench: Bench) -> None:
     if not _is_minio(bench):
         return
     # A 403 proves nothing if the store rejects every request that is signed in this way.
-    same("the status of an ordinary upload", _status(bench, b"x", {}), 200)
+    site = as_site(bench)
+    if site is not bench and _status(site, b"x", {}) == 200:
+        bench = site
+    else:
+        same("the status of an ordinary upload", _status(bench, b"x", {}), 200)
 
     status = _status(bench, _TRAILER_BODY, _TRAILER_HEADERS)
     _require_denial("MinIO's status for an upload with an unsigned trailer", status)

@@ -79,12 +79,21 @@ def examine_shielding(bench: Bench) -> Shielding:
     return Shielding(message, is_proven=bool(proofs))
 
 
-def check_shielding(bucket: Bucket, folder: str) -> Shielding:
+def check_shielding(bucket: Bucket, folder: str, public_endpoint: str | None) -> Shielding:
     """Like ``examine_shielding``, with no connections but those of an open S3 bucket."""
     assert isinstance(bucket, S3Bucket)
     prefix = f"{folder}{uuid.uuid4().hex}/"
     web = _BucketClient(bucket)
-    bench = Bench(bucket, prefix, web, _no_metadata, bucket, authorize=bucket.authorize)
+    bench = Bench(
+        bucket,
+        prefix,
+        web,
+        _no_metadata,
+        bucket,
+        authorize=bucket.authorize,
+        connections=bucket.connections,
+        public_endpoint=public_endpoint,
+    )
     return examine_shielding(bench)
 
 

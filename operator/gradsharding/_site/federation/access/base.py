@@ -8,12 +8,13 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
+from gradsharding._shared.documents.withheld import parse_withheld, withheld_key
 from gradsharding._shared.store.wire.absence import Doubt
 from gradsharding._shared.store.wire.gateway_limits import UploadLimits
 from gradsharding._site.federation.deadline import DeadlineEstimate
 from gradsharding._site.federation.errors import TooLate
 from gradsharding._site.federation.same_start import follows_repeated_round, has_other_model
-from gradsharding._site.transport.connection.operations import read_if_exists
+from gradsharding._site.transport.connection.operations import IgnoreDenied, read_if_exists
 from gradsharding._site.transport.connection.url_access import UrlAccess
 from gradsharding._site.transport.objects.manifest import ManifestCache
 from gradsharding.api.pointer import MAX_BYTES, Pointer
@@ -57,6 +58,8 @@ class SeriesAccess:
         self._cached: Response | None = None
         """The last response that carried a valid pointer."""
         self._doubt = Doubt("the pointer")
+        self._withheld: dict[str, tuple[str, ...]] = {}
+        """The ETags that the last pointer withheld, by the name of their list."""
 
     def read_pointer(self, until: float = inf) -> Pointer | None:
         """Read the pointer, or return None before the series starts.
@@ -96,9 +99,22 @@ class SeriesAccess:
             self.manifests.clear()
         if response.status == 200:  # a 304 may lack the ETag
             self._cached = response
+        if pointer.withheld is not None and self.store.can_sign:
+            pointer = replace(pointer, unusable=self._read_withheld(pointer.withheld))
         if pointer.evaluators and not (pointer.trainers_score or self.is_evaluator(pointer)):
             return replace(pointer, evaluation=None)
         return pointer
+
+    def _read_withheld(self, name: str) -> tuple[str, ...]:
+        etags = self._withheld.get(name)
+        if etags is None:
+            key = withheld_key(self.pointer_key, name)
+            response = None
+            with IgnoreDenied():
+                response = read_if_exists(self.store, key, f"read {key!r}", limit=MAX_BYTES)
+            etags = () if response is None else parse_withheld(response.body)
+            self._withheld = {name: etags}
+        return etags
 
     def is_evaluator(self, pointer: Pointer) -> bool:
         """Check whether the pointer names the site as one that only scores."""

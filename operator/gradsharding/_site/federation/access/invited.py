@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -81,7 +82,7 @@ class InvitedAccess(SeriesAccess):
         if pointer != self._last_pointer or lacks_urls:
             renewal.refresh_urls(until)
         self._last_pointer = pointer
-        return pointer
+        return pointer if pointer.withheld is None else replace(pointer, unusable=renewal.unusable)
 
     def check_membership(self, until: float) -> None:
         """Raise MemberRemoved if the access document says so. It is read only if that is due."""
