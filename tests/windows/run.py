@@ -3,16 +3,17 @@
 import argparse
 import fcntl
 import os
+import shlex
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from ceph.packages import SetupError, output
-from windows.downloads import install_programs, unpacked
+from windows.downloads import CHECKOUT, install_programs, unpacked, wine_root
 
-CHECKOUT = Path(__file__).resolve().parents[2]
 SITE_TESTS = ("tests/unit/site", "tests/integration/site")
 SITE_MARKERS = "not server and not framework and not soak"
 # With its own process IDs and mounts, the kernel removes all that the run leaves behind.
@@ -24,6 +25,20 @@ REGISTRY = (
 )
 # After a crash, the debugger would wait forever. The others would offer downloads or add menus.
 DISABLED = "winedbg.exe,mscoree,mshtml,winemenubuilder.exe="
+
+
+def put_wine_on_path(cache):
+    """Provide commands that run Wine in its own file system, which sees our files at their paths."""
+    root = wine_root(cache)
+    for folder in ("/dev", "/proc", tempfile.gettempdir(), CHECKOUT, cache):
+        output(["mount", "--mkdir", "--rbind", folder, f"{root}{folder}"])
+    commands = cache / "bin"
+    commands.mkdir(exist_ok=True)
+    enter = f'unshare --root={shlex.quote(str(root))} --wd="$PWD"'
+    for name in ("wine", "wineserver"):
+        (commands / name).write_text(f'#!/bin/sh\nexec {enter} /usr/bin/{name} "$@"\n')
+        (commands / name).chmod(0o755)
+    os.environ["PATH"] = f"{commands}{os.pathsep}{os.environ['PATH']}"
 
 
 def start_wine(prefix):
@@ -68,9 +83,10 @@ def run_isolated(root, only, arguments):
     sources = [f"Z:{CHECKOUT / name}\n" for name in ("operator", "reducer_image")]
     (root / "python/Lib/site-packages/checkout.pth").write_text("".join(sources))
     python = root / "python/python.exe"
+    put_wine_on_path(root.parent)
     statuses = []
     try:
-        start_wine(root.parent / "wine")
+        start_wine(root.parent / "wine-10")
         if only != "series":
             statuses.append(run_site_tests(python, arguments))
         if only != "tests":
@@ -97,6 +113,7 @@ def main():
     shell = ["sh", "-c", '"$@"; exit $?', "sh"]
     with (cache / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # two runs would share one Wine server
+        wine_root(cache)  # the namespace cannot download it
         again = [sys.executable, *sys.argv, "--unpacked", unpacked(cache)]
         return subprocess.call([*ISOLATED, *shell, *again])
 

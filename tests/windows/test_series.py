@@ -1,4 +1,4 @@
-"""One compressed series across three sites: Wine, NumPy 1.26, and a mount that caches absent names."""
+"""One compressed series across three sites: Wine, an old NumPy, and a mount that caches absent names."""
 
 import os
 import shlex
@@ -13,6 +13,7 @@ import pytest
 from safetensors.numpy import load_file, save_file
 from support.address_check import guarded_path
 from support.gateways.process import Process
+from support.oldest_libraries import minimum_versions
 
 ROUNDS = 3
 WEIGHTS = 300_000
@@ -126,7 +127,7 @@ def test_three_unlike_sites_reach_the_weighted_mean(mount, start, coordinator, t
         assert np.array_equal(load_file(tmp_path / name / "model.safetensors")["w"], final)
     assert not any(site.has_printed("downloading the full model") for site in sites)
     assert windows.output.count("training on win32") == ROUNDS
-    assert old.output.count("with NumPy 1.26") == ROUNDS
+    assert old.output.count(f"with NumPy {minimum_versions()['numpy']}") == ROUNDS
     assert cluster.output.count("training on linux") == ROUNDS
     assert scanner.has_printed("holding model")
     assert scanner.has_printed("holding .*update")
