@@ -1,4 +1,4 @@
-"""Run the recipes for settings and weights per site, and for a site that runs as Slurm jobs."""
+"""Run the recipes for settings and weights per site, for embedding tables, and for a site that runs as Slurm jobs."""
 
 import json
 import re
@@ -39,6 +39,15 @@ def test_each_site_trains_with_the_setting_under_its_name(tmp_path):
     assert "warning" not in output.lower()
     # North moves from 0 to 4, and south to 2.
     assert load(tmp_path / "rates/model.safetensors")["w"].tolist() == [3.0] * 4
+
+
+def test_embedding_row_keeps_the_whole_step_of_its_only_site(tmp_path):
+    recipe = section(RECIPES, "Average embedding rows over the sites that use them")
+
+    output = run_markdown(recipe, tmp_path)
+
+    assert block(recipe, "text") in output
+    assert "warning" not in output.lower()
 
 
 # Counts its runs, and trains for as long as the file `hold` exists.
