@@ -70,6 +70,18 @@ jobs:
           python-version-file: .python-version
       - run: make jax flower flower-oldest nvflare tracking
 
+  keras:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version-file: .python-version
+      - run: make keras
+
   install:
     runs-on: ubuntu-24.04
     timeout-minutes: 45

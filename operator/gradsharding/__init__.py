@@ -10,7 +10,7 @@ For a site:
 
 - ``training``: take part from a PyTorch loop or a Hugging Face Trainer.
 - ``client``: upload updates, download models and follow a series.
-- ``torch``, ``jax``, ``numpy`` and ``formats.serialize``: save updates and load models.
+- ``torch``, ``keras``, ``jax``, ``numpy`` and ``formats.serialize``: save updates and load models.
 
 For both:
 

@@ -86,6 +86,12 @@ def test_example_finishes_a_round(install, name):
     assert list(Path("trial").glob("**/*.safetensors"))
 
 
+def test_keras_example_saves_a_model(install):
+    shutil.copytree(ROOT / "examples/keras_digits", ".", dirs_exist_ok=True)
+    output = install(*RECIPES["keras_digits"]).shell(script_of("examples/keras_digits/README.md"))
+    assert "accuracy of digits.keras: 9" in output
+
+
 def test_private_sites_train(install):
     shutil.copytree(ROOT / "examples/differential_privacy", ".", dirs_exist_ok=True)
     install(*RECIPES["opacus"]).shell(script_of("docs/guides/differential-privacy.md"))

@@ -22,6 +22,7 @@ RECIPES = {
     "flower server": _ADAPTERS[1:2],
     "flower_digits": commands_of("examples/flower_digits/README.md"),
     "join": commands_of("docs/guides/join.md"),
+    "keras_digits": commands_of("examples/keras_digits/README.md"),
     "lambda": commands_of("docs/guides/lambda.md"),
     "lightning_digits": commands_of("examples/lightning_digits/README.md"),
     "lora_finetuning": commands_of("examples/lora_finetuning/README.md"),

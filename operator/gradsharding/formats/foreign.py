@@ -19,11 +19,7 @@ _ZIP = rb"PK\x03\x04.{26}"
 """A zip archive, up to the name of its first member."""
 
 _NEVER = "(?!)"
-_SAVE_KERAS = (
-    "gradsharding.numpy.save_update({f'{i}.{w.name}': w for i, w in enumerate(model.weights)}, "
-    "PATH, num_examples=N)"
-)
-"""``get_weights`` loses the names of statistics, and ``get_state_tree`` needs an optimizer."""
+_SAVE_KERAS = "gradsharding.keras.save_update(model, PATH, num_examples=N)"
 _FROM_SOURCE = (
     "save the model that it was exported from with gradsharding.torch.save_update or "
     "gradsharding.numpy.save_update"

@@ -21,7 +21,18 @@ STUBBED_IN_CHECKOUT = (
     ".venv-torch/bin/python",
     "../shared/cluster/cluster",
 )
-ENVIRONMENTS = ("next", "docs", "demo", "flower", "flower-oldest", "jax", "nvflare", "tracking")
+ENVIRONMENTS = (
+    "next",
+    "docs",
+    "demo",
+    "flower",
+    "flower-oldest",
+    "jax",
+    "keras",
+    "keras-oldest",
+    "nvflare",
+    "tracking",
+)
 SETUP = ["tools", "environment", "kernels"]
 # Bash reads this before the script. It lets each background job end before the script continues,
 # so that the log has one order, and logs where the script starts a job and where it waits for it.
