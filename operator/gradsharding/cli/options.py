@@ -9,6 +9,7 @@ import typer
 
 from gradsharding.cli.systems import split_command
 from gradsharding.cli.ui.terminal import print_error
+from gradsharding_reducer.presence import exists
 
 _ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 
@@ -163,7 +164,7 @@ def existing_model(path: Path) -> Path:
     """Raise BadParameter unless the path exists, apart from any ``::KEY`` at its end."""
     from gradsharding._site.transport.sources.conversion import split_selection
 
-    if not split_selection(path)[0].exists():
+    if not exists(split_selection(path)[0]):
         raise typer.BadParameter(f"Path {str(path)!r} does not exist.")
     return path
 
