@@ -57,6 +57,11 @@ class PlannedRound:
         return self._estimate["seconds"]
 
     @property
+    def shards(self) -> int:
+        """Return the number of shards."""
+        return len(self._plan.shards)
+
+    @property
     def function_seconds(self) -> float:
         """Return the estimated time without the coordinator's part."""
         return self.seconds - self.coordinator_seconds(RATES.request_seconds)

@@ -46,6 +46,8 @@ class Model(NamedTuple):
 
     layout: layouts.Layout
     limits: tuple[int, ...]
+    paper_limits: tuple[int, ...] = ()
+    """Further numbers for the paper's algorithm, whose shards have no minimum size."""
 
     @property
     def title(self) -> str:
@@ -54,11 +56,11 @@ class Model(NamedTuple):
 
 
 MODELS = {
-    "resnet18": Model(layouts.resnet18(), (4, 8)),
-    "resnet18x5": Model(layouts.repeated(layouts.resnet18(), 5), (4, 16)),
-    "vgg16": Model(layouts.vgg16(), (4, 8, 16, 32, 64, 128)),
-    "gpt2-large": Model(layouts.gpt2_large(), (16, 64)),
-    "5gb": Model(layouts.five_gigabytes(), (4, 16, 32, 64, 128)),
+    "resnet18": Model(layouts.resnet18(), (4, 16), (1, 2, 8, 32, 64)),
+    "resnet18x5": Model(layouts.repeated(layouts.resnet18(), 5), (4, 16), (1,)),
+    "vgg16": Model(layouts.vgg16(), (4, 8, 16, 32, 64, 128), (1, 5)),
+    "gpt2-large": Model(layouts.gpt2_large(), (16, 64, 128), (4,)),
+    "5gb": Model(layouts.five_gigabytes(), (4, 16, 32, 64, 128), (48,)),
 }
 
 

@@ -9,10 +9,11 @@ from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from analysis.estimates import added_reads, clients_usd_of
-from analysis.planned_rounds import recommended_mib
+from analysis.planned_rounds import PlannedRound, recommended_mib
 from analysis.table_cells import (
     BASELINES,
     CLIENTS,
+    DEFAULT_LIMIT,
     DEFAULT_MIB,
     MODELS,
     OURS,
@@ -84,6 +85,15 @@ class ModelRows(NamedTuple):
         cell = Cell(system, limit, memory_mib)
         return next((row for row in self.rows if row.cell == cell), None)
 
+    @property
+    def default(self) -> Row | None:
+        """Return our row with the default settings, or with a limit that gives the same round."""
+        shards = PlannedRound(self.layout, CLIENTS).shards
+        rows = (
+            self.at("ours", limit, DEFAULT_MIB) for limit in range(DEFAULT_LIMIT, shards - 1, -1)
+        )
+        return next(filter(None, rows), None)
+
     def cheapest(self, *systems: str) -> Row | None:
         """Return the row of these systems with the lowest total cost."""
         return min(self.of(*systems), key=lambda row: row.total_usd, default=None)
@@ -126,6 +136,11 @@ class ModelRows(NamedTuple):
         """Return the cheapest tree's cost as a multiple of a system's lowest, if a tree was run."""
         tree = self.cheapest(*TREES)
         return tree and tree.total_usd / self.cheapest(system).total_usd
+
+    @property
+    def default_tree_ratio(self) -> float:
+        """Return the cheapest tree's cost as a multiple of that of our default settings."""
+        return self.cheapest(*TREES).total_usd / self.default.total_usd
 
 
 def models(runs: Mapping[str, Any]) -> dict[str, ModelRows]:

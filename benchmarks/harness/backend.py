@@ -214,6 +214,12 @@ def run_concurrently(
     return any(oom for oom, _ in done), [cost for _, cost in done]
 
 
+def critical_path(calls: Sequence[CallCost]) -> float:
+    """Return the seconds of the slowest function of each level, summed over the levels."""
+    levels = {call.level for call in calls}
+    return sum(max(call.seconds for call in calls if call.level == level) for level in levels)
+
+
 def total_peak_bytes(calls: Sequence[CallCost]) -> int:
     """Return the largest sum of memory peaks within one level."""
     levels = {call.level for call in calls}

@@ -9,6 +9,7 @@ import secrets
 import shutil
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
@@ -86,6 +87,8 @@ def running(program: str, directory: Path) -> Iterator[LinkingStore]:
     certificate = directory / "public.crt"
     write_certificate(certificate, directory / "private.key")
     os.environ["SSL_CERT_FILE"] = str(certificate)
+    # An opener loads its certificates once, and an earlier store had another.
+    urllib.request.install_opener(urllib.request.build_opener())
     objects = directory / "data" / BUCKET
     objects.mkdir(parents=True)
     (port,) = free_ports(1)
@@ -117,7 +120,13 @@ def _wait_until_ready(server: Server, process: subprocess.Popen[bytes]) -> None:
     url = f"{server.endpoint}/minio/health/cluster"
     deadline = time.monotonic() + START_SECONDS
     while process.poll() is None and time.monotonic() < deadline:
-        with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=10):
+        try:
+            urllib.request.urlopen(url, timeout=10).close()
+        except urllib.error.HTTPError as unready:
+            unready.close()
+        except OSError:
+            pass
+        else:
             return
         time.sleep(0.1)
     raise SystemExit("MinIO did not start. Check its output above, and the path in --minio.")

@@ -17,6 +17,7 @@ from analysis.table_cells import (
     baseline_sizes,
     needed_mib,
 )
+from harness.functions import MB_PER_PROCESSOR
 from harness.results import read_json, write_json
 
 from gradsharding._coordinator.planning.estimates.recommendation import TOLERANCE
@@ -51,13 +52,17 @@ class Sweep:
     def _limits(self, system: str, requested: Sequence[int]) -> Sequence[int]:
         if system in TREES:
             return [1]
-        is_compressed = OURS.get(system) is not None
-        return requested or ([DEFAULT_LIMIT] if is_compressed else self.model.limits)
+        if requested:
+            return requested
+        if system not in OURS:
+            return sorted({*self.model.limits, *self.model.paper_limits})
+        return [DEFAULT_LIMIT] if OURS[system] else self.model.limits
 
     def _our_sizes(self, system: str, limit: int) -> list[int]:
+        """Offer a plain round a whole core too, as the baselines are."""
         encoding = OURS[system]
         size = recommended_mib(self.model.layout, CLIENTS, encoding, limit)
-        return [size] if encoding else [DEFAULT_MIB, size]
+        return [size] if encoding else [DEFAULT_MIB, size, MB_PER_PROCESSOR]
 
     def _measure_baseline(self, system: str, limit: int, requested: Sequence[int]) -> None:
         """Try the sizes from the least up to the one that the rule of ``plan`` would recommend."""

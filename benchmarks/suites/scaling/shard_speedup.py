@@ -60,7 +60,7 @@ class Rounds:
 
     async def sweep(self, counts: Sequence[int]) -> None:
         """Measure each of the ascending shard counts, which start at 1."""
-        await self._run(counts[-1])  # starts the reducers
+        await self._run(counts[-1], is_timed=False)  # starts the reducers
         await asyncio.gather(self._measure(counts[:1]), self._measure(counts[1:-1]))
         await self._measure([counts[-1]] * REPEATS)
 
@@ -70,7 +70,7 @@ class Rounds:
             self.seconds.setdefault(shards, []).append(seconds)
             print(f"{shards} shards: {seconds:.2f} s", flush=True)
 
-    async def _run(self, shards: int) -> float:
+    async def _run(self, shards: int, *, is_timed: bool = True) -> float:
         backend, server = self.backend, self.backend.store.server
         self.outputs.append(output := f"out/{next(backend.numbers)}.safetensors")
         spec = round_spec(
@@ -86,7 +86,8 @@ class Rounds:
         started = time.monotonic()
         finished = await run_on_platform(spec, bucket, bucket, platform, False, lambda *_: None)
         seconds = time.monotonic() - started
-        if not finished.succeeded or len(platform.costs) != shards:
+        # While reducers start, a shard may well be slow enough to get a duplicate.
+        if not finished.succeeded or (is_timed and len(platform.costs) != shards):
             raise RuntimeError(
                 f"The round with {shards} shards ended after {len(platform.costs)} invocations: {finished.message}"
             )

@@ -1,20 +1,20 @@
 """Check the comparison with the paper's algorithm: its sweep, its samples and its conclusions."""
 
 import shutil
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from unittest.mock import Mock
 
 import pytest
 from analysis import table_rows
 from analysis.table_cells import IN_TURNS, MODELS, SAMPLE, Cell, RepeatedUpdates, baseline_sizes
 from harness import layouts
-from harness.backend import CallCost
+from harness.backend import CallCost, critical_path
 from harness.functions import Functions
 from harness.native import Native
 from harness.results import MICRO_RESULTS, read_json, write_json
 from suites.micro.recording import record
 from suites.paper import main, one_shard, site_requests
-from suites.paper.measure import Bench, Measurement, critical_path
+from suites.paper.measure import Bench, Measurement
 from suites.paper.sample import SampledPlatform
 from suites.paper.store import parse_requests, running
 from suites.paper.sweep import Sweep
@@ -66,6 +66,17 @@ def test_sweep_stops_at_the_recommended_size_of_a_baseline(sweep):
     model = table_rows.models({"vgg16": read_json(sweep.file)})["vgg16"]
     assert [row.cell.memory_mib for row in model.rows] == list(seconds)
     assert model.recommended("paper", 128).cell.memory_mib == 512
+
+
+def test_sweep_gives_each_side_the_others_advantages(sweep):
+    sweep.bench.run.return_value = Measurement(1)
+    sweep = replace(sweep, model=MODELS["resnet18"])
+    for system in ("ours", "paper"):
+        sweep.measure(system, (), ())
+    model = table_rows.models({"resnet18": read_json(sweep.file)})["resnet18"]
+    assert model.default.cell == Cell("ours", 16, 256)
+    assert model.at("ours", 16, 1769)
+    assert {1, 64} <= set(model.limits("paper"))
 
 
 def test_interrupted_run_resumes_with_the_missing_cell(sweep):
@@ -230,6 +241,15 @@ def test_our_sample_counts_the_coordinator_and_every_shard(bench):
     assert sampled.seconds > sampled.function_seconds
     assert sampled.billed_seconds == pytest.approx(2 * sampled.function_seconds, rel=0.01)
     assert (sampled.gets, sampled.puts) == pytest.approx((whole.gets, whole.puts), abs=3)
+
+
+def test_sliced_round_takes_its_slowest_slice_and_join(store):
+    with Native() as native, Functions() as functions:
+        bench = Bench(store, native, functions, RepeatedUpdates(layouts.small(1_000_000), 200))
+        measured = bench.run_sliced(Cell("ours", 2, 1769))
+    assert (measured.functions, measured.invocations) == (2, 3)
+    assert measured.function_seconds < min(measured.seconds, measured.billed_seconds)
+    assert measured.gets > 2 * 200
 
 
 @pytest.mark.parametrize(
