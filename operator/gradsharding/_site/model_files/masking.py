@@ -281,7 +281,8 @@ def _integers(span: TensorToMask, scale: Scale, first: int) -> NDArray[Any]:
     values = np.frombuffer(spans.plain_data(span.values), dtype)
     if max(-int(values.min()), int(values.max())) > limit:
         _check_range(span, values.astype(object), limit, first)
-    return values.astype("<i8") * scale.weight
+    weighted: NDArray[Any] = values.astype("<i8") * scale.weight
+    return weighted
 
 
 def _check_range(tensor: TensorToMask, tile: NDArray[Any], limit: float, offset: int) -> None:

@@ -120,7 +120,7 @@ def initial(shape: Sequence[int], seed: int) -> Weights:
     The last layer is scaled down so that initial predictions are nearly uniform.
     """
     random = np.random.default_rng(seed)
-    weights: Weights = {}
+    weights: dict[str, F32] = {}
     for layer, (inputs, outputs) in enumerate(itertools.pairwise(shape), start=1):
         scale = np.sqrt(2 / inputs) * (0.1 if layer == len(shape) - 1 else 1)
         weights[f"layer{layer}.weight"] = random.standard_normal(
