@@ -20,7 +20,7 @@ PACKAGE = SOURCES.parent / "gradsharding_reducer" / "kernels"
 LOADER = runpy.run_path(str(PACKAGE / "__init__.py"))
 
 FLAGS = [
-    "-std=gnu11",
+    "-std=gnu23",
     "-O3",
     "-ffp-contract=off",  # a fused multiply-add rounds once, and numpy rounds twice
     "-fno-math-errno",  # makes a square root one instruction

@@ -8,8 +8,10 @@
 #include "vector.h"
 
 enum { INT8 = 4, INT4 = 5, INT1 = 6 }; /* after the dtypes of vector.h */
-enum { MAX_ROWS = 32 };
-enum { VECTORS = 8, STEP = VECTORS * LANES, AHEAD = 256 };
+constexpr int MAX_ROWS = 32;
+constexpr int VECTORS = 8;
+constexpr int STEP = VECTORS * LANES;
+constexpr int AHEAD = 256;
 
 typedef int32_t i32x4 __attribute__((vector_size(16)));
 
@@ -42,7 +44,7 @@ INLINE double scale_of(const uint8_t *block) {
 }
 
 /* Check that no code reaches `limit` with this scale, which must also be finite. */
-INLINE int is_safe(int encoding, double scale, double limit) {
+INLINE bool is_safe(int encoding, double scale, double limit) {
     return __builtin_fabs(scale) * (encoding == INT8 ? 128 : encoding == INT4 ? 8 : BLOCK) < limit;
 }
 

@@ -7,12 +7,10 @@
  */
 #include "squares.h"
 
-enum {
-    STRANDS = 32,
-    STRAND = TILE / STRANDS,  /* elements per strand */
-    STAGED = STRANDS / 2,     /* vectors kept per pair: LEVELS in tiles.py */
-    LINE = 64,
-};
+constexpr int STRANDS = 32;
+constexpr int STRAND = TILE / STRANDS; /* elements per strand */
+constexpr int STAGED = STRANDS / 2;    /* vectors kept per pair: LEVELS in tiles.py */
+constexpr int LINE = 64;
 
 /* Widen one update's tile into strands that are `stride` floats apart, and prefetch `next`.
  * Return 0 if a value is too large to measure. */

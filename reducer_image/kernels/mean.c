@@ -5,7 +5,8 @@
  */
 #include "vector.h"
 
-enum { VECTORS = 4, STEP = VECTORS * LANES };
+constexpr int VECTORS = 4;
+constexpr int STEP = VECTORS * LANES;
 
 INLINE size_t add(int dtype, const uint8_t *const *rows, const double *weights, size_t sources,
                   size_t offset, double *sums, size_t count, int is_first) {

@@ -3,7 +3,9 @@
  */
 #include "squares.h"
 
-enum { VECTORS = TILE / LANES, FIRST = VECTORS / 4, SECOND = FIRST / 16 };
+constexpr int VECTORS = TILE / LANES;
+constexpr int FIRST = VECTORS / 4;
+constexpr int SECOND = FIRST / 16;
 
 INLINE f64x4 square(int dtype, const uint8_t *data, const double *base, size_t i, size_t length) {
     f64x4 x = widen_padded(dtype, data, i, length);
@@ -35,9 +37,9 @@ INLINE size_t norm(int dtype, const uint8_t *data, const double *base, size_t co
         const uint8_t *tile = data + done * width_of(dtype);
         const uint8_t *next = done + 2 * TILE <= count ? tile + TILE * width_of(dtype) : tile;
         /* Constant arguments remove the checks from the loops over whole tiles. */
-        double sum = length < TILE ? tile_sum(dtype, tile, base ? base + done : NULL, length, next)
+        double sum = length < TILE ? tile_sum(dtype, tile, base ? base + done : nullptr, length, next)
                      : base        ? tile_sum(dtype, tile, base + done, TILE, next)
-                                   : tile_sum(dtype, tile, NULL, TILE, next);
+                                   : tile_sum(dtype, tile, nullptr, TILE, next);
         if (!(sum <= LARGEST * LARGEST)) break;
         done += length;
         if (!add_exactly(total, sum)) break;
@@ -45,7 +47,7 @@ INLINE size_t norm(int dtype, const uint8_t *data, const double *base, size_t co
     return done;
 }
 
-/* Add the squares of `count` elements, less `base` unless it is NULL, to the TERMS floats of `total`.
+/* Add the squares of `count` elements, less `base` unless it is null, to the TERMS floats of `total`.
  *
  * Return the number of elements done. The kernel stops before a tile that may have a value that is
  * not finite or too large, and after a tile that fills the last term.

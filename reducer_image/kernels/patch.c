@@ -7,7 +7,8 @@
 #include "signs.h"
 #include "vector.h"
 
-enum { INT8_MAX_CODE = 127, INT1_MAX_CODE = 1 };
+constexpr int INT8_MAX_CODE = 127;
+constexpr int INT1_MAX_CODE = 1;
 
 static const double INT1_FEEDBACK = 0.25;
 
@@ -75,7 +76,7 @@ INLINE size_t patch(int dtype, int max_code, const double *steps, const uint8_t 
                     const uint8_t *old, uint8_t *model, uint8_t *residuals, uint8_t *blocks,
                     size_t count) {
     size_t block_bytes = block_bytes_of(max_code);
-    int is_damped = max_code == INT1_MAX_CODE && old;
+    bool is_damped = max_code == INT1_MAX_CODE && old;
     size_t at = 0;
     for (; at + BLOCK <= count; at += BLOCK) {
         double wanted[BLOCK], damped[BLOCK], decoded[BLOCK];
@@ -128,7 +129,7 @@ INLINE size_t delta(int dtype, int base_dtype, int max_code, const uint8_t *valu
             store(wanted + i, t);
         }
         if (any(bad)) break;
-        quantize(max_code, wanted, blocks + at / BLOCK * block_bytes, residuals ? decoded : NULL);
+        quantize(max_code, wanted, blocks + at / BLOCK * block_bytes, residuals ? decoded : nullptr);
         for (size_t i = 0; residuals && i < BLOCK; i += LANES)
             narrow(F32, residuals, at + i, load(wanted + i) - load(decoded + i));
     }

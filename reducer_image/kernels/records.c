@@ -30,17 +30,17 @@ void gs_remember_connection(void *ssl, void *data, void *all_data, int index, lo
  */
 ptrdiff_t gs_read_records(const OpenSsl *api, void *ssl, char *buffer, size_t length) {
     /* In Python's mode, OpenSSL frees and reallocates its buffer for every record. */
-    long released = api->ctrl(ssl, CTRL_MODE, 0, NULL) & MODE_RELEASE_BUFFERS;
+    long released = api->ctrl(ssl, CTRL_MODE, 0, nullptr) & MODE_RELEASE_BUFFERS;
     size_t at = 0, count;
     int error = ERROR_WANT_READ;
 
-    api->ctrl(ssl, CTRL_CLEAR_MODE, released, NULL);
+    api->ctrl(ssl, CTRL_CLEAR_MODE, released, nullptr);
     api->clear_error(); /* SSL_get_error requires an empty queue */
     while (at < length && api->read_ex(ssl, buffer + at, length - at, &count)) at += count;
     if (at < length) {
         error = api->get_error(ssl, 0);
         api->clear_error();
     }
-    api->ctrl(ssl, CTRL_MODE, released, NULL);
+    api->ctrl(ssl, CTRL_MODE, released, nullptr);
     return error == ERROR_WANT_READ || error == ERROR_WANT_WRITE ? (ptrdiff_t)at : ~(ptrdiff_t)at;
 }

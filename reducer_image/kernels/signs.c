@@ -4,7 +4,9 @@
 #include "vector.h"
 
 /* A block is a square of SIDE vectors with SIDE lanes. */
-enum { SIDE = 16, MAX_INTEGER = 127, PATTERN_BITS = 0xFF };
+constexpr int SIDE = 16;
+constexpr int MAX_INTEGER = 127;
+constexpr int PATTERN_BITS = 0xFF;
 
 typedef int16_t i16x16 __attribute__((vector_size(32)));
 

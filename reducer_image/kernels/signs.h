@@ -6,12 +6,13 @@
 
 #define INTERNAL __attribute__((visibility("hidden")))
 
-enum { BLOCK = 256, SCALE_BYTES = 4 };
+constexpr int BLOCK = 256;
+constexpr int SCALE_BYTES = 4;
 
 /* An int1 block after its rotation is undone. As in the other encodings, a value is code * scale. */
 typedef struct {
     float scale;
-    _Alignas(32) int16_t codes[BLOCK]; /* so that no vector straddles two cache lines */
+    alignas(32) int16_t codes[BLOCK]; /* so that no vector straddles two cache lines */
 } Expanded;
 
 /* Write the int1 block of finite `values`, whose largest magnitude is `largest`. */

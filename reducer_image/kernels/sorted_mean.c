@@ -6,7 +6,8 @@
  */
 #include "vector.h"
 
-enum { ROW = 256, VECTOR = 32 }; /* bytes of each update sorted at once; bytes per vector */
+constexpr int ROW = 256; /* bytes of each update sorted at once */
+enum { VECTOR = 32 };    /* bytes per vector: GCC rejects a constexpr in vector_size */
 
 typedef int16_t i16x16 __attribute__((vector_size(VECTOR)));
 typedef int32_t i32x8 __attribute__((vector_size(VECTOR)));
@@ -92,7 +93,7 @@ INLINE int gather(int dtype, const uint8_t *const *rows, size_t count, size_t of
     return !any((i64x4)(bad != 0) != 0);
 }
 
-enum { GROUP = 4 }; /* independent sums, which hide the latency of an addition */
+constexpr int GROUP = 4; /* independent sums, which hide the latency of an addition */
 
 /* Average rows `first` to `first + kept - 1`, starting from the first value. */
 INLINE void trimmed_mean(int dtype, const uint8_t *sorted, size_t first, size_t kept, double *out) {

@@ -4,7 +4,8 @@
 
 #include "vector.h"
 
-enum { TILE = 4096, TERMS = 4 }; /* elements per measured tile; floats per exact total */
+constexpr int TILE = 4096; /* elements per measured tile */
+constexpr int TERMS = 4; /* floats per exact total */
 
 static const double LARGEST = 0x1p480;
 

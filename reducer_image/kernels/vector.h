@@ -30,7 +30,7 @@ enum { F16 = 0, BF16 = 1, F32 = 2, F64 = 3 };
      : (dtype) == F32  ? function(F32, __VA_ARGS__)                                                \
                        : function(F64, __VA_ARGS__))
 
-enum { LANES = 4 };
+constexpr int LANES = 4;
 typedef double f64x4 __attribute__((vector_size(32)));
 typedef int64_t i64x4 __attribute__((vector_size(32)));
 typedef uint64_t u64x4 __attribute__((vector_size(32)));
