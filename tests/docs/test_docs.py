@@ -266,6 +266,7 @@ def test_every_field_of_a_manifest_is_listed():
     of_a_base = {"content", "base", "state_before", "state", "patch", "copied"}
     assert manifest_fields("Optional fields") == {
         "cost",
+        "slices",
         "members",
         "absent",
         "secure",

@@ -8,6 +8,7 @@ from simulation.outages import FUNCTIONS, RESPONSES, Fault
 from simulation.rounds import REDUCER_SECONDS
 from support.inline_platform import InlinePlatform
 from support.scripted_server import Reply
+from support.sliced_rounds import BILLED
 
 from gradsharding._coordinator.platforms.base import FunctionFailed, StoreFailed
 from gradsharding.errors import RoundFailed
@@ -28,12 +29,15 @@ class Functions(InlinePlatform):
     def __init__(self, world):
         super().__init__(world.store.origin)
         self._world = world
+        if world.tuning.slices:
+            self.capabilities = BILLED
 
     async def _reduce(self, task):
         world = self._world
         if world.scheduler.now < world.platform_returns:
             raise RoundFailed(Reason.RUNTIME_UNAVAILABLE, "the platform is unavailable")
         world.scheduler.count("invocation")
+        world.invoked.append(task)
         await asyncio.sleep(REDUCER_SECONDS)
         return await asyncio.to_thread(self._run, task)
 

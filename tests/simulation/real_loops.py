@@ -45,6 +45,7 @@ class RealRun(Runner):
             open_buckets=lambda *_: (world.updates_bucket, world.bucket),
             open_platform=lambda *_: Functions(world),
             timing=world.round_timing,
+            tuning=world.tuning,
         )
         observer = SimpleNamespace(watch=_ignore, read=_ignore)
         callbacks = SeriesCallbacks(lambda _number: nullcontext(observer), world.tell, _ignore)
@@ -122,6 +123,7 @@ class RealOperator(Operator):
             clock=self.scheduler.wall_clock,
             monotonic=self.scheduler.monotonic_clock,
             timing=world.round_timing,
+            tuning=world.tuning,
         )
         identity = RoundIdentity(
             "default", owned.uid, owned.uid, owned.opened, {}, has_pointer=True, is_in_series=True

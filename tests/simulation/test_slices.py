@@ -1,16 +1,18 @@
 """A kill, a cancellation or a new revision at any point of a sliced round leaves no wrong byte."""
 
 import json
+from contextlib import contextmanager
 from itertools import product
 
 import pytest
 from simulation.features import unattended_spec
-from simulation.functions import NO_PAUSES, Functions
+from simulation.functions import NO_PAUSES
 from simulation.ledger import model_key
 from simulation.world import RUNNERS, simulated
-from support.sliced_rounds import BILLED, ON_LAMBDA, always_slice, is_slice
+from support.sliced_rounds import ON_LAMBDA, is_slice
 from support.sweeps import crossed
 
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
 from gradsharding.errors.reason import Reason
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
 from gradsharding_reducer.reduce import reduce
@@ -36,46 +38,33 @@ def revise(world):
         world.bucket.abort_upload(model_key(1), upload)
 
 
-@pytest.fixture
-def invoked(monkeypatch):
-    """Slice every round, and collect the slices' tasks as they are invoked."""
-    always_slice(monkeypatch, SLICES)
-    tasks = []
-    invoke = Functions.invoke
-
-    async def collect(platform, task, attempt):
-        if is_slice(task):
-            tasks.append(task)
-        return await invoke(platform, task, attempt)
-
-    monkeypatch.setattr(Functions, "capabilities", BILLED)
-    monkeypatch.setattr(Functions, "invoke", collect)
-    return tasks
-
-
-def sliced_series():
+@contextmanager
+def sliced_series(runner):
     spec = unattended_spec(rounds=1)
     spec["template"]["function"] = ON_LAMBDA | {"memoryMiB": 128, "maxConcurrency": 2}
-    return spec
+    with simulated(runner, spec, has_real_loops=True) as world:
+        world.tuning = Tuning(slices=SLICES)
+        yield world
 
 
 @pytest.mark.parametrize("runner", RUNNERS)
-def test_undisturbed_round_is_sliced_and_leaves_nothing(runner, invoked):
-    with simulated(runner, sliced_series(), has_real_loops=True) as world:
+def test_undisturbed_round_is_sliced_and_leaves_nothing(runner):
+    with sliced_series(runner) as world:
         assert world.settle() is Reason.FINISHED
         manifest = json.loads(world.ledger.objects[f"{model_key(1)}.manifest.json"].body)
-        assert manifest["slices"] == len(invoked) == SLICES
+        assert manifest["slices"] == len(world.invoked) - 1 == SLICES
         assert not [key for key in world.ledger.objects if "/slices/" in key]
 
 
 # A suspended `run` exits, so the unit tests cancel that one.
 @crossed(scenario=[*product(RUNNERS, [kill, revise]), ("operator", cancel)], moment=MOMENTS)
-def test_disturbed_round_matches_the_oracle(scenario, moment, invoked):
+def test_disturbed_round_matches_the_oracle(scenario, moment):
     runner, disturb = scenario
-    with simulated(runner, sliced_series(), has_real_loops=True) as world:
-        world.run_until(lambda: invoked)
+    with sliced_series(runner) as world:
+        world.run_until(lambda: world.invoked)
         world.scheduler.run(moment / 4)
-        earlier = list(invoked)
+        earlier = list(filter(is_slice, world.invoked))
+        assert earlier
         disturb(world)
         # Lambda stops no function, so each earlier slice may write while the round goes on.
         for task in earlier:

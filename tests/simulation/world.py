@@ -44,6 +44,7 @@ from simulation.stalls import Stalls
 from simulation.uploads import Uploads
 from support.memory_store import MemoryStore
 
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
 from gradsharding._coordinator.rounds.state.timing import Timing
 from gradsharding._coordinator.series.access import MemberServices
 from gradsharding._coordinator.series.history_limits import DEFAULT_LIMITS
@@ -133,6 +134,10 @@ class World:
         """What rounds had stored, but not yet committed, when they were lost in a restore."""
         self.round_timing = Timing(quickest=0.5).in_series()
         """Quicker peeks would only cost CPU time. A test of requests sets the product's default."""
+        self.tuning = Tuning()
+        """The planning limits of the real loops."""
+        self.invoked = []
+        """The tasks that their functions were given."""
         # The real loops back off for minutes, so they need not be prompt.
         scheduler.check = self.stalls.check if has_real_loops else Promptness(self).check
         store.now = scheduler.clock

@@ -22,9 +22,10 @@ from support.round_kit import (
     tensors,
     upload,
 )
-from support.sliced_rounds import ON_LAMBDA, BilledPlatform, always_slice, is_join, is_slice
+from support.sliced_rounds import ON_LAMBDA, BilledPlatform, is_join, is_slice
 
 from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.planning.sizing.tuning import Tuning
 from gradsharding._coordinator.platforms.aws_lambda.quota import ObservedQuota
 from gradsharding._coordinator.platforms.base import FunctionFailed, Throttled, TimedOut
 from gradsharding._coordinator.rounds.report import report
@@ -41,11 +42,6 @@ ONE_PART = 500
 """Elements that fill less than the store's smallest part."""
 
 
-@pytest.fixture(autouse=True)
-def sliced(monkeypatch):
-    always_slice(monkeypatch)
-
-
 def fill(bucket, elements=ONE_PART):
     updates = [(tensors(seed, elements), 10 + seed) for seed in range(3)]
     for number, (values, examples) in enumerate(updates):
@@ -53,8 +49,10 @@ def fill(bucket, elements=ONE_PART):
     return updates
 
 
-def sliced_round(bucket, uid="uid-1", **changes):
-    return make_round(bucket, uid, wait=False, spec=spec(**{"function": FUNCTION} | changes))
+def sliced_round(bucket, uid="uid-1", slices=3, **changes):
+    wanted = spec(**{"function": FUNCTION} | changes)
+    tuning = Tuning(min_part=bucket.store.min_part, slices=slices)
+    return make_round(bucket, uid, wait=False, spec=wanted, tuning=tuning)
 
 
 def mixed(seed):
@@ -216,8 +214,7 @@ class Account(BilledPlatform):
             self._running.remove(task)
 
 
-def test_two_rounds_finish_in_slices_under_a_new_accounts_quota(bucket, store, monkeypatch):
-    always_slice(monkeypatch, 16)
+def test_two_rounds_finish_in_slices_under_a_new_accounts_quota(bucket, store):
     updates = fill(bucket)
     running = []
     keys = ("first.safetensors", "second.safetensors")
@@ -226,7 +223,7 @@ def test_two_rounds_finish_in_slices_under_a_new_accounts_quota(bucket, store, m
     async def both():
         drivers = [
             RoundDriver(
-                sliced_round(bucket, key, output_key=key),
+                sliced_round(bucket, key, slices=16, output_key=key),
                 Account(store.origin, running, quota=10),
                 pauses=pauses,
             )

@@ -21,6 +21,9 @@ class Tuning:
     sizing: Sizing | None = None
     """A fixed sizing. None chooses it from the functions' memory and timeout."""
 
+    slices: int | None = None
+    """A fixed number of slices per part, in as many shards as allowed. None estimates the gain."""
+
     signature_bytes: int = 0
     """Length of a presigned URL without its key. 0 assumes one without a session token."""
 

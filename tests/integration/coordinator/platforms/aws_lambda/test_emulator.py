@@ -26,7 +26,7 @@ from support.round_kit import (
     tensors,
     upload,
 )
-from support.sliced_rounds import ON_LAMBDA, always_slice
+from support.sliced_rounds import ON_LAMBDA
 from support.strict_s3 import AWS, StrictS3
 
 from gradsharding._coordinator.execution.driver import RoundDriver
@@ -252,8 +252,8 @@ def test_round_survives_throttling_and_killed_environment(task_root, tmp_path):
     assert all(a["billed_ms"] > 0 for a in on_lambda["attempts"] if a["outcome"] == "Done")
 
 
-def test_sliced_round_has_the_exact_mean_and_bills_every_slice(task_root, tmp_path, monkeypatch):
-    always_slice(monkeypatch)
+def test_sliced_round_has_the_exact_mean_and_bills_every_slice(task_root, tmp_path):
+    tuning = Tuning(min_part=65536, slices=3)
     updates = [(tensors(seed, 30_000), 10 + seed) for seed in range(3)]
     function = ON_LAMBDA | {"memoryMiB": 128, "maxConcurrency": 3, "timeoutSeconds": 60}
     with (
@@ -264,7 +264,7 @@ def test_sliced_round_has_the_exact_mean_and_bills_every_slice(task_root, tmp_pa
         for i, (values, examples) in enumerate(updates):
             upload(bucket, f"client-{i}.safetensors", values, examples)
         round_ = make_round(
-            bucket, wait=False, tuning=TUNING, spec=spec(function=function), price=measured_cost
+            bucket, wait=False, tuning=tuning, spec=spec(function=function), price=measured_cost
         )
         platform = LambdaPlatform(front.name, endpoint=front.url)
         finished = asyncio.run(RoundDriver(round_, platform).run())

@@ -12,7 +12,6 @@ from support.lambda_platform import FUNCTION, TASK
 from support.round_kit import document, make_round, run, tensors, upload
 from support.virtual_loop import VirtualLoop
 
-from gradsharding._coordinator.platforms.aws_lambda import platform as lambda_platform
 from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
 from gradsharding._coordinator.platforms.aws_lambda.prices import measured_cost
 from gradsharding._coordinator.platforms.aws_lambda.waking import (
@@ -165,11 +164,10 @@ def test_function_that_cannot_run_the_round_is_not_woken(fake):
 @pytest.mark.parametrize("has_expired", [True, False])
 def test_round_uses_credentials_that_were_renewed_after_its_wake(fake, monkeypatch, has_expired):
     """Those that still pass ``prepare`` after a long wait could expire before the last shard."""
-    if not has_expired:
-        monkeypatch.setattr(lambda_platform, "WOKEN_CLIENT_SECONDS", 0.0)
 
     async def scenario():
-        platform = LambdaPlatform("gradsharding-f")
+        seconds = 3600 if has_expired else 0
+        platform = LambdaPlatform("gradsharding-f", woken_client_seconds=seconds)
         await platform.wake(replace(FUNCTION, at_once=0))
         fake.expired_key = "x" if has_expired else None
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "renewed")
