@@ -286,3 +286,10 @@ def read_view(body):
     view = Manifest.from_json(body)
     objects = [view.output, *view.participants]
     return {found.key: found.etag for found in objects if found.etag}, view.update_count
+
+
+def model_digest(tensors):
+    """Return the digest of a model with these names, dtypes and shapes, and no config files."""
+    from gradsharding._shared.secure import model_digest as digests
+
+    return digests.model_digest({}, tensors)

@@ -12,6 +12,7 @@ import time
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 
+from compatibility.adapter import model_digest
 from compatibility.frozen import HERE
 from compatibility.replay_store import ReplayStore
 from compatibility.scenarios import CREDENTIALS, on_store, series_of, update
@@ -105,21 +106,9 @@ class Recording:
         for member in MEMBERS:
             answer = self.command("keygen", "-o", self.sites / member / "site.key")
             public_keys[member] = answer["public_key"]
-        self.define(secure_series(public_keys))
+        digest = model_digest([("bias", "F32", [4]), ("weight", "F32", [64])])
+        self.define(secure_series(public_keys, modelDigest=digest))
         return public_keys
-
-    def model_digest(self):
-        """Read the initial model's digest as a site does, in a run that is then forgotten."""
-        before = self.store.save()
-        self.invite(MEMBERS[0])
-        invitation = self.sites / MEMBERS[0] / "invitation.json"
-        with self.runner():
-            self.wait_for_round(1)
-            answer = self.command("roster", "--urls", invitation)
-        invitation.unlink()
-        self.store.restore(before)
-        self.documents.clear()
-        return answer["model"]["digest"]
 
     def invite(self, member, *options):
         file = self.sites / member / "invitation.json"
@@ -190,17 +179,11 @@ def record_late(release):
         return recording.play() | {"replaced": invitations[0]}
 
 
-def record_secure(release, pins_model=False):
-    """Record key files with their round records, and two secure rounds.
-
-    The pointer has version 4. With ``pins_model`` it has version 5, and the roster version 2.
-    """
+def record_secure(release):
+    """Record key files with their round records, and two secure rounds."""
     with ReplayStore() as store:
-        recording = Recording(release, store, "pinned" if pins_model else "secure")
+        recording = Recording(release, store, "pinned")
         public_keys = recording.define_secure()
-        if pins_model:
-            digest = recording.model_digest()
-            recording.define(secure_series(public_keys, modelDigest=digest))
         for member in MEMBERS:
             recording.invite(member)
         fingerprint = recording.command("roster", recording.file)["fingerprint"]

@@ -16,6 +16,7 @@ from support.member_scenario import MODEL, PATIENCE, STEPS, Site
 from support.secure_kit import identity_of
 from support.secure_scenario import CHANGES, MOMENTUM, TRAINER
 
+from gradsharding._shared.secure.model_digest import model_digest
 from gradsharding.api.series import parse_series
 
 ROUNDS = 2
@@ -74,7 +75,12 @@ class AdministeredSeries:
             self.namespace.apply(empty_secret(member["secretName"]))
             if is_secure:
                 member["publicKey"] = identity_of(member["name"]).public_key
-        self.runner.changes = CHANGES if is_secure else {"optimizer": CHANGES["optimizer"]}
+        self.runner.changes = {"optimizer": CHANGES["optimizer"]}
+        if is_secure:
+            pin = {"modelDigest": model_digest({}, [("w", "F32", START.shape)])}
+            self.runner.changes = CHANGES | {
+                "secureAggregation": CHANGES["secureAggregation"] | pin
+            }
         self.runner.apply(members, ROUNDS)
         for site in self.sites:
             site.start(*(self._secure_flags(site) if is_secure else ["--num-examples=10"]))
