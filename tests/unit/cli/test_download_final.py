@@ -1,6 +1,8 @@
 """``download --final`` takes the model from the pointer of a finished series."""
 
+import numpy as np
 import pytest
+import safetensors.numpy
 from support.memory_store import MemoryStore
 from support.slow_site_series import LateSeries
 from support.stepped_series import POINTER, model_key
@@ -83,16 +85,32 @@ def test_conflicting_option_is_rejected(download, options):
     assert options[0] in error
 
 
-@pytest.mark.parametrize(
-    ("name", "warns"),
-    [("best.ckpt", True), ("best.npz", True), ("best.safetensors", False), ("best", False)],
-)
-def test_name_of_another_format_is_reported(series, download, name, warns):
+@pytest.mark.parametrize("name", ["best.safetensors", "best", "model.tmp"])
+def test_neutral_name_gets_the_safetensors_file(series, download, name):
     series.finish()
     series.model = series.folder / name
     status, _, error = download()
-    assert (status, "load_aggregate" in error) == (0, warns)
+    assert (status, "warning" in error) == (0, False)
     assert series.model.read_bytes() == series.bucket.get(model_key(2))
+
+
+@pytest.mark.parametrize("name", ["best.ckpt", "best.keras", "best.weights.H5", "best.npy"])
+def test_name_of_another_format_is_refused_before_the_download(series, download, name):
+    series.finish()
+    series.model = series.folder / name
+    status, _, error = download()
+    assert (status, ".safetensors" in error) == (2, True)
+    assert not list(series.folder.glob("*best*"))
+
+
+def test_npz_gets_a_numpy_archive(series, download):
+    series.finish()
+    series.model = series.folder / "best.npz"
+    assert download()[0] == 0
+    with np.load(series.model) as archive:
+        expected = safetensors.numpy.load(series.bucket.get(model_key(2)))
+        np.testing.assert_equal(dict(archive), expected)
+    assert list(series.folder.glob("*best*")) == [series.model]
 
 
 def test_state_dict_is_refused_without_pytorch_before_the_download(series, download):
