@@ -106,6 +106,18 @@ def test_rejection_has_the_reason_of_the_round(
     assert str(raised.value).partition(": ")[2] in verdict(bucket, spec)
 
 
+def test_copy_of_the_model_needs_the_sites_own_number(bucket, tmp_path):
+    totals = {"gradsharding.plan": "round-0", "gradsharding.num_examples": "400"}
+    file = tmp_path / "downloaded.safetensors"
+    safetensors.numpy.save_file({"w": W, "b": B}, file, totals)
+    bucket.put(MODEL, file.read_bytes())
+    spec = start(bucket, "FedAdam")
+    with pytest.raises(UpdateError, match="total of all sites"):
+        Federation(urls=urls(bucket)).upload(file)
+    Federation(urls=urls(bucket)).upload(file, num_examples=400)
+    assert verdict(bucket, spec) == ""
+
+
 def lora(alpha):
     return json.dumps({"peft_type": "LORA", "lora_alpha": alpha}).encode()
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import safetensors.numpy
+from support import role_models
 from support.round_kit import OUTPUT, PREFIX, document, make_round, output_tensors, run, spec
 
 from gradsharding._coordinator.rounds.collection.collect import Collector, closing_count
@@ -96,6 +97,15 @@ def test_minority_with_other_identifiers_is_excluded(bucket, platform, name):
     assert output_tensors(bucket)[name].tolist() == [0, 3]
     assert "has identifiers that differ" in json.dumps(document(bucket))
     verify(bucket, bucket, OUTPUT)
+
+
+def test_round_with_noise_keeps_the_identifiers_of_the_base(bucket, platform):
+    base = {"w": np.ones(4, "f4"), "ids": np.array([1])}
+    bucket.put(role_models.BASE, safetensors.numpy.save(base))
+    for site in range(7):
+        put(bucket, f"site-{site}", COUNTED, ids=np.array([site]))
+    role_models.aggregate(bucket, platform, **role_models.changes(**role_models.NOISE))
+    assert output_tensors(bucket)["ids"].tolist() == [1]
 
 
 def test_identifiers_without_a_majority_fail_the_round(bucket, platform):
