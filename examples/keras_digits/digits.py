@@ -43,7 +43,7 @@ def initial_model() -> keras.Model:
 
 if __name__ == "__main__":
     model = initial_model()
-    trial = simulate(model, train=train, sites=3, rounds=3)
+    trial = simulate(model, train=train, sites=3, rounds=3, overwrite=True)
     load_aggregate(model, trial.model)
     model.save("digits.keras")
 
