@@ -236,3 +236,23 @@ def test_url_for_the_manifest_leads_to_the_clients_view(bucket, command, round_f
     [url] = [read.url for read in urls.reads if read.key == f"{model}.manifest.json"]
     assert urlsplit(url).path == f"/{bucket.name}/{view_key(model, 'a')}"
     assert readers_of(bucket, model) == ["a"]
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_url_file_gets_the_model_and_its_outcome(
+    bucket, command, round_file, update, tmp_path, is_emptied
+):
+    assert command("upload-urls", round_file, "a", "b", "--dir", str(tmp_path))[0] == 0
+    if is_emptied:
+        bucket.delete([info.key for info in bucket.list("r/7/model")])
+    bucket.put("r/7/updates/a.safetensors", b"not a model")
+    for name in "bcd":
+        bucket.put(f"r/7/updates/{name}.safetensors", update.read_bytes())
+    status, _, err = command("run", round_file, "--no-wait")
+    assert status == 0, err
+    for name in "ab":
+        line = ("download", "--urls", str(tmp_path / f"{name}.json"), str(tmp_path / name))
+        status, out, err = command(*line, "--wait", "5", "--json")
+        assert (status, json.loads(out)["checked"]) == (0, "sha256"), err
+        codes = [warning["code"] for warning in json.loads(out)["warnings"]]
+        assert codes == (["UpdateLeftOut"] if name == "a" and not is_emptied else [])

@@ -263,6 +263,11 @@ class Manifest:
         ]
 
     @property
+    def is_view(self) -> bool:
+        """Whether it is a site's view, which lists no other site's update."""
+        return "updates" in self.document
+
+    @property
     def update_count(self) -> int:
         """The number of updates that the round found. A site's view lists only its own."""
         return int(self.document.get("updates", len(self.participants) + len(self.left_out)))
