@@ -22,13 +22,13 @@ if TYPE_CHECKING:
     from gradsharding._tools.reports.ancestry import Ancestry, AncestryRound
     from gradsharding._tools.reports.evaluations import EvaluationSummary, SiteMetric
     from gradsharding._tools.reports.outliers import Outlier
+    from gradsharding._tools.reports.reader import report_series
     from gradsharding._tools.reports.report import (
         LateUpdate,
         Participation,
         RoundSummary,
         SecureSummary,
         SeriesReport,
-        report_series,
     )
     from gradsharding._tools.reports.shares import MemberShare, MemberTotal
     from gradsharding._tools.running.rounds import run_round
@@ -89,7 +89,7 @@ if not TYPE_CHECKING:  # a type checker would accept any name
 
             return getattr(averaging, name)
         from gradsharding._tools.plans import plan
-        from gradsharding._tools.reports import ancestry, evaluations, report, shares
+        from gradsharding._tools.reports import ancestry, evaluations, reader, report, shares
         from gradsharding._tools.running import rounds, series
         from gradsharding._tools.session import progress, results
         from gradsharding._tools.setup import checks, invitations, urls
@@ -103,6 +103,7 @@ if not TYPE_CHECKING:  # a type checker would accept any name
             urls,
             plan,
             report,
+            reader,
             evaluations,
             ancestry,
             shares,

@@ -4,7 +4,7 @@ import pytest
 from simulation.features import DEADLINE_SECONDS, MOMENTUM, members
 from simulation.ledger import POINTER
 
-from gradsharding._tools.reports.report import execute_report
+from gradsharding._tools.reports.reader import execute_report
 from gradsharding._tools.session.round_choice import current_round
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding.errors.reason import Reason, WarningCode

@@ -8,7 +8,7 @@ from support.round_kit import keys_under, spec
 from support.watched_series import SITES, WatchedSeries
 
 from gradsharding._coordinator.rounds.collection.config_files import copy_config
-from gradsharding._tools.reports.report import SeriesReader
+from gradsharding._tools.reports.reader import SeriesReader
 from gradsharding._tools.session.resources import read_series
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding.errors import StoreRefused, StoreUnreachable

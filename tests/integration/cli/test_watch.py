@@ -9,7 +9,7 @@ from support.html_page import Page
 from support.series_kit import POINTER, pointer
 from support.watched_series import SITES, WatchedSeries
 
-from gradsharding._tools.reports.report import execute_report
+from gradsharding._tools.reports.reader import execute_report
 from gradsharding._tools.session.resources import read_series
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding._tools.session.series_file import SeriesFile

@@ -10,7 +10,7 @@ from support.memory_store import MemoryStore
 from support.round_kit import keys_under, tensors, upload
 from support.series_kit import fill, outputs, pointer, send_loss, series
 
-from gradsharding._tools.reports.report import SeriesReader
+from gradsharding._tools.reports.reader import SeriesReader
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.pointer import SeriesState
 from gradsharding.api.series import ALL_DISCARDED, parse_series

@@ -5,7 +5,7 @@ from support.resumed_series import run
 from support.role_models import NOISE
 from support.series_kit import fill, series
 
-from gradsharding._tools.reports.report import execute_report
+from gradsharding._tools.reports.reader import execute_report
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.series import parse_series
 from gradsharding.cli.reports.series_table import overview

@@ -10,7 +10,8 @@ from support import series_kit
 from support.access_world import series
 from support.long_history import write_history
 
-from gradsharding._tools.reports.report import execute_report, report_json
+from gradsharding._tools.reports.reader import execute_report
+from gradsharding._tools.reports.streamed_json import report_json
 from gradsharding._tools.running.series import execute_series
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.series import parse_series

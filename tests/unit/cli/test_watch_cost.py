@@ -7,7 +7,7 @@ import pytest
 from support.long_history import add_round
 from support.series_kit import series
 
-from gradsharding._tools.reports import report
+from gradsharding._tools.reports.reader import SeriesReader
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding._tools.watching.scalars import ExportFailed, scalars_of
 from gradsharding._tools.watching.watcher import Snapshot
@@ -40,7 +40,7 @@ class Followed:
         self.bucket = bucket
         self.rounds = 0
         runtime = Runtime(open_buckets=lambda *_: (bucket, bucket))
-        self.reader = report.SeriesReader(self.spec, runtime, **options)
+        self.reader = SeriesReader(self.spec, runtime, **options)
 
     def add(self, rounds):
         for _ in range(rounds):

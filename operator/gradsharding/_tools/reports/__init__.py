@@ -1,1 +1,1 @@
-"""Read the history of a series. Start at ``report.py``."""
+"""Read the history of a series. Start at ``reader.py``."""

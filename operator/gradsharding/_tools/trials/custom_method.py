@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 from gradsharding._site.model_files.filesystem import replacing
 from gradsharding._tools.custom_methods.function_source import source_of
 from gradsharding._tools.custom_methods.method_file import declare, is_reference
-from gradsharding._tools.reports.report import execute_report
+from gradsharding._tools.reports.reader import execute_report
 from gradsharding._tools.session.arguments import UsageError
 from gradsharding._tools.session.resources import read_series, read_text
 from gradsharding._tools.session.runtime import Runtime

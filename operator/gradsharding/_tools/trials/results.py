@@ -8,7 +8,8 @@ from pathlib import Path
 from gradsharding._site.model_files.filesystem import remove_path, replacing
 from gradsharding._site.transport.connection.store import Store
 from gradsharding._site.transport.download import Downloaded, download
-from gradsharding._tools.reports.report import SeriesReport, report_json
+from gradsharding._tools.reports.report import SeriesReport
+from gradsharding._tools.reports.streamed_json import report_json
 from gradsharding._tools.trials.events import Finished, OnEvent, Warned, transfer_progress
 from gradsharding._tools.trials.folder import TrialFolder
 from gradsharding._tools.watching.watcher import Snapshot

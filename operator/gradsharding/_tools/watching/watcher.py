@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from gradsharding._coordinator.evaluation.frozen import publishes_evaluations
-from gradsharding._tools.reports.report import OnListed, SeriesReader, SeriesReport
+from gradsharding._tools.reports.reader import OnListed, SeriesReader
+from gradsharding._tools.reports.report import SeriesReport
 from gradsharding._tools.session.round_choice import any_round
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding._tools.session.series_file import SeriesFile

@@ -17,7 +17,7 @@ from gradsharding._shared.abbreviation import (
 )
 from gradsharding._shared.secure.phases import Phase
 from gradsharding._tools.reports.left_out import describe_sites, exclusion_warning, left_out
-from gradsharding._tools.reports.report import COUNTED_LATER
+from gradsharding._tools.reports.reader import COUNTED_LATER
 from gradsharding.api.series import ALL_DISCARDED, UNSCORED
 from gradsharding.cli.reports.evaluations import evaluation_rows
 from gradsharding.cli.ui.terminal import printable

@@ -25,7 +25,7 @@ from gradsharding._shared.documents.evaluation import (
     with_arrivals,
 )
 from gradsharding._tools.plans.plan import execute_plan
-from gradsharding._tools.reports.report import SeriesReader
+from gradsharding._tools.reports.reader import SeriesReader
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.members import Member
 from gradsharding.cli.reports.evaluations import model_table

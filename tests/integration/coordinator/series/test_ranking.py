@@ -13,7 +13,7 @@ from gradsharding._coordinator.series.ranking.ranker import Ranker
 from gradsharding._coordinator.series.ranking.replay import RECHECKED_MISSING
 from gradsharding._shared.documents.evaluation import Evaluation, ModelId, evaluation_key
 from gradsharding._shared.documents.manifest import Manifest
-from gradsharding._tools.reports.report import SeriesReader
+from gradsharding._tools.reports.reader import SeriesReader
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.restarts import Restart
 

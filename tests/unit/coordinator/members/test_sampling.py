@@ -16,7 +16,7 @@ from gradsharding._site.joining.functions import FunctionTrainer
 from gradsharding._site.joining.options import JoinOptions
 from gradsharding._site.joining.site_round import Outcome
 from gradsharding._site.joining.workspace import Workspace
-from gradsharding._tools.reports.report import SeriesReader
+from gradsharding._tools.reports.reader import SeriesReader
 from gradsharding._tools.session.runtime import Runtime
 from gradsharding.api.members import MAX_SAMPLE, Sampling
 from gradsharding.api.spec import parse_round
