@@ -15,9 +15,9 @@ from pathlib import Path
 from support import hostile_documents
 from support.memory_store import MemoryStore
 
-from gradsharding._coordinator.rounds.collection import header_worker
+from gradsharding._coordinator.rounds.checks.expected_model import ExpectedModel
 from gradsharding._coordinator.rounds.collection.collect import Collector, UpdateRules
-from gradsharding._coordinator.rounds.collection.expected_model import ExpectedModel
+from gradsharding._coordinator.rounds.reading import header_worker
 from gradsharding._shared.allocator import release_large_blocks
 
 

@@ -26,7 +26,7 @@ from transformers import (
 )
 from trl import SFTConfig, SFTTrainer
 
-from gradsharding._coordinator.rounds.collection.header_worker import IN_PLACE_BYTES
+from gradsharding._coordinator.rounds.reading.header_worker import IN_PLACE_BYTES
 from gradsharding._site.in_process.messages import tell
 from gradsharding.client import Federation
 from gradsharding.errors import UpdateError

@@ -22,9 +22,9 @@ from gradsharding._coordinator.planning.sizing.pace import BYTES_PER_SECOND
 from gradsharding._coordinator.planning.sizing.task_size import MAX_TASK_BYTES
 from gradsharding._coordinator.platforms.aws_lambda.platform import pack
 from gradsharding._coordinator.platforms.aws_lambda.prices import RATES, estimate
-from gradsharding._coordinator.rounds.collection import header_worker
 from gradsharding._coordinator.rounds.collection.collect import Collector
 from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._coordinator.rounds.reading import header_worker
 from gradsharding._coordinator.rounds.state.keys import Keys
 from gradsharding._shared.store import ObjectInfo
 from gradsharding._shared.store.credentials import static

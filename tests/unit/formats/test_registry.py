@@ -3,8 +3,8 @@
 import pytest
 from support.round_kit import spec
 
-from gradsharding._coordinator.rounds.collection.collected import Collected
 from gradsharding._coordinator.rounds.collection.propose import quorum_failure
+from gradsharding._coordinator.rounds.reading.collected import Collected
 from gradsharding.formats import npy, safetensors
 from gradsharding.formats.names import is_candidate
 from gradsharding.formats.registry import FORMATS, format_of

@@ -17,7 +17,7 @@ from gradsharding._coordinator.evaluation.frozen import (
     with_valid_weights,
 )
 from gradsharding._coordinator.members.documents import concurrently
-from gradsharding._coordinator.rounds.collection.membership import describe_members
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._coordinator.rounds.state.timing import HANG_SECONDS
 from gradsharding._shared.documents.evaluation import (
     Evaluation,

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 
 from gradsharding._coordinator.planning.inputs.participant import UpdateObject
 from gradsharding._coordinator.planning.plan import Plan
-from gradsharding._coordinator.rounds.collection.update_reader import UpdateReader
+from gradsharding._coordinator.rounds.reading.update_reader import UpdateReader
 from gradsharding._shared.store import Bucket
 from gradsharding_reducer.task import SourceObject
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from gradsharding._coordinator.members.documents import Entry
 from gradsharding._coordinator.members.signing import Signer
-from gradsharding._coordinator.rounds.collection.membership import describe_members
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._shared.documents.invitation import ANY_BUCKET, Invitation
 from gradsharding._shared.documents.urls import ObjectLocation
 from gradsharding._shared.store import Bucket

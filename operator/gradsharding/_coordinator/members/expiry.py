@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from datetime import datetime
 
 from gradsharding._coordinator.members.documents import Entry
-from gradsharding._coordinator.rounds.collection.membership import describe_members
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._shared.documents.evaluation import evaluation_key
 from gradsharding._shared.secure.phases import Phase, message_key, published_key
 from gradsharding._shared.store import Bucket

@@ -2,7 +2,7 @@
 
 With secure aggregation, collecting means closing the five phases of its protocol.
 
-Every wait for the sites is decided here. ``timer.py`` moves the deadline, ``collection/silence.py``
+Every wait for the sites is decided here. ``timer.py`` moves the deadline, ``checks/silence.py``
 finds the sites that are worth another one, and ``rules/write_probe.py`` notices a full store.
 """
 
@@ -14,11 +14,10 @@ from math import inf
 
 from gradsharding._coordinator.planning.inputs.secure import SecurePlan
 from gradsharding._coordinator.planning.planner import check_patch
-from gradsharding._coordinator.rounds.collection.base_model import (
-    BaseInputs,
-    are_pinned,
-    occupied_key,
-    read_base_inputs,
+from gradsharding._coordinator.rounds.checks.silence import (
+    Silence,
+    find_silence,
+    secure_silence,
 )
 from gradsharding._coordinator.rounds.collection.collect import (
     Collector,
@@ -26,19 +25,12 @@ from gradsharding._coordinator.rounds.collection.collect import (
     closing_count,
     quorum,
 )
-from gradsharding._coordinator.rounds.collection.collected import Collected, Replacements
 from gradsharding._coordinator.rounds.collection.collection_status import (
     listing_state,
     waiting_step,
 )
 from gradsharding._coordinator.rounds.collection.config_files import config_files
 from gradsharding._coordinator.rounds.collection.propose import propose, quorum_failure
-from gradsharding._coordinator.rounds.collection.silence import (
-    Silence,
-    find_silence,
-    secure_silence,
-)
-from gradsharding._coordinator.rounds.collection.status_notices import ended_warnings, warning_delay
 from gradsharding._coordinator.rounds.forecast import (
     Forecast,
     KnownInputs,
@@ -47,6 +39,14 @@ from gradsharding._coordinator.rounds.forecast import (
 )
 from gradsharding._coordinator.rounds.options import RoundOptions
 from gradsharding._coordinator.rounds.peeks import UpdatePeeks
+from gradsharding._coordinator.rounds.reading.base_model import (
+    BaseInputs,
+    are_pinned,
+    occupied_key,
+    read_base_inputs,
+)
+from gradsharding._coordinator.rounds.reading.collected import Collected, Replacements
+from gradsharding._coordinator.rounds.reading.status_notices import ended_warnings, warning_delay
 from gradsharding._coordinator.rounds.rules.context import Context, Observation, fail, state_exists
 from gradsharding._coordinator.rounds.rules.revise import put_plan
 from gradsharding._coordinator.rounds.rules.stored import StoredRound

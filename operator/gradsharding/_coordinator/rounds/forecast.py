@@ -12,10 +12,10 @@ from gradsharding._coordinator.planning.inputs.layout import TensorLayout
 from gradsharding._coordinator.planning.plan import Plan
 from gradsharding._coordinator.planning.planner import assumed_plan, plan_before_updates
 from gradsharding._coordinator.planning.sizing.tuning import Tuning
-from gradsharding._coordinator.rounds.collection.base_model import BaseInputs
 from gradsharding._coordinator.rounds.collection.collect import closing_count
-from gradsharding._coordinator.rounds.collection.collected import Collected
 from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._coordinator.rounds.reading.base_model import BaseInputs
+from gradsharding._coordinator.rounds.reading.collected import Collected
 from gradsharding._coordinator.rounds.state.step import Step
 from gradsharding._shared.secure.phases import Phase
 from gradsharding.api.spec import RoundSpec

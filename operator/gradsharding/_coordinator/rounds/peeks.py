@@ -7,10 +7,10 @@ rarely, to find replaced updates and other keys. A round that cannot know the ke
 from collections.abc import Callable, Sequence
 from math import inf
 
+from gradsharding._coordinator.rounds.checks.membership import RoundMembers
 from gradsharding._coordinator.rounds.collection.collect import closing_count
-from gradsharding._coordinator.rounds.collection.collected import Collected
 from gradsharding._coordinator.rounds.collection.collection_status import listing_state
-from gradsharding._coordinator.rounds.collection.membership import RoundMembers
+from gradsharding._coordinator.rounds.reading.collected import Collected
 from gradsharding._coordinator.rounds.rules.context import Context
 from gradsharding._coordinator.rounds.state.timing import PeekCadence
 from gradsharding._shared.store.arrivals import Arrivals, KnownEtags

@@ -4,7 +4,7 @@ import logging
 import math
 
 from gradsharding._coordinator.planning.plan import Plan
-from gradsharding._coordinator.rounds.collection.collected import Collected
+from gradsharding._coordinator.rounds.reading.collected import Collected
 from gradsharding._coordinator.rounds.rules.context import Context
 from gradsharding._shared.documents.keys import prefix_of
 from gradsharding._shared.documents.site_values import (

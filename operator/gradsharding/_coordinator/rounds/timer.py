@@ -6,7 +6,7 @@ Nothing else moves it: a round and its runner report what happened, and read the
 - A runner that was absent renews a deadline that has passed without a quorum. It was absent if it
   has just started, if its clock has jumped, or if it was frozen until after the deadline.
 - After a step back of the clock, no more than the round's full time is left.
-- A series may renew the deadline for silent members: see ``rounds/collection/silence.py``.
+- A series may renew the deadline for silent members: see ``rounds/checks/silence.py``.
 - A round that has its quorum gives a full bucket of updates at most one more deadline.
 """
 
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 
-from gradsharding._coordinator.rounds.collection.silence import Silence, renewal_limit
+from gradsharding._coordinator.rounds.checks.silence import Silence, renewal_limit
 from gradsharding._coordinator.rounds.rules.context import Context
 from gradsharding._coordinator.rounds.secure.exchange import SecureCollection
 from gradsharding._coordinator.rounds.state.deadline import Deadline

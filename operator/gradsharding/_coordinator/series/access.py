@@ -9,7 +9,7 @@ from gradsharding._coordinator.members.delivery import Delivery
 from gradsharding._coordinator.members.document_size import check_document_size
 from gradsharding._coordinator.members.expiry import ExpiredMembers, expiry_warning
 from gradsharding._coordinator.members.keeper import POLL_SECONDS, AccessKeeper, Issued
-from gradsharding._coordinator.rounds.collection.membership import describe_members
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._coordinator.rounds.state.overlap import read_both
 from gradsharding._coordinator.rounds.state.rejections import RoundRejections
 from gradsharding._coordinator.series.pointer.writer import PointerWriter

@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Sequence
 
-from gradsharding._coordinator.rounds.collection.expected_model import ExpectedModel
+from gradsharding._coordinator.rounds.checks.expected_model import ExpectedModel
 from gradsharding._coordinator.rounds.results import committed_manifest
 from gradsharding._coordinator.series.outdated_spec import recent_rounds
 from gradsharding._coordinator.series.pointer.contents import initial_config

@@ -7,7 +7,7 @@ that is marked as expired may still hold a URL that works, and it can show that 
 from collections.abc import Container, Sequence
 
 from gradsharding._coordinator.members.expiry import remedy_for
-from gradsharding._coordinator.rounds.collection.membership import describe_members
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding.api.series import SeriesSpec
 from gradsharding.api.spec import RoundSpec
 

@@ -5,7 +5,7 @@ It precedes the next round's work. A crash can therefore leave objects of only t
 round, which the next run checks. In a cluster, each round's finalizer does this job.
 """
 
-from gradsharding._coordinator.rounds.collection.base_model import companion_keys
+from gradsharding._coordinator.rounds.reading.base_model import companion_keys
 from gradsharding._coordinator.rounds.rules.cleanup import clean_up, resume_cleanup
 from gradsharding._coordinator.rounds.state.keys import Keys
 from gradsharding._coordinator.series.session import SeriesSession

@@ -6,7 +6,7 @@ Two sums from one model differ by the update of any site that is in only one of 
 
 from dataclasses import replace
 
-from gradsharding._coordinator.rounds.collection.expected_model import ExpectedModel
+from gradsharding._coordinator.rounds.checks.expected_model import ExpectedModel
 from gradsharding._coordinator.series.history import committed
 from gradsharding._coordinator.series.progress import SeriesProgress
 from gradsharding._coordinator.series.records import SECURE_ID, read_record

@@ -16,13 +16,13 @@ from pathlib import Path
 from gradsharding._coordinator.planning.inputs.layout import Selection
 from gradsharding._coordinator.planning.inputs.participant import UpdateObject
 from gradsharding._coordinator.planning.sizing.tuning import DEFAULT
-from gradsharding._coordinator.rounds.collection.candidates import CandidateReader, find_candidates
+from gradsharding._coordinator.rounds.checks.magnitudes import IF_INTENDED
 from gradsharding._coordinator.rounds.collection.collect import Collector, UpdateRules
-from gradsharding._coordinator.rounds.collection.collected import Collected, Update
 from gradsharding._coordinator.rounds.collection.config_files import CONFIGS
-from gradsharding._coordinator.rounds.collection.headers import Headers
-from gradsharding._coordinator.rounds.collection.magnitudes import IF_INTENDED
-from gradsharding._coordinator.rounds.collection.update_reader import OpenedModel, UpdateReader
+from gradsharding._coordinator.rounds.reading.candidates import CandidateReader, find_candidates
+from gradsharding._coordinator.rounds.reading.collected import Collected, Update
+from gradsharding._coordinator.rounds.reading.headers import Headers
+from gradsharding._coordinator.rounds.reading.update_reader import OpenedModel, UpdateReader
 from gradsharding._shared.store import Bucket
 from gradsharding._site.transport.sources.conversion import (
     converted,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from gradsharding._coordinator.rounds.collection.site_settings import Settings, settings_warnings
+from gradsharding._coordinator.rounds.checks.site_settings import Settings, settings_warnings
 from gradsharding._shared.abbreviation import and_more
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.errors.reason import WarningCode
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from gradsharding._coordinator.rounds.collection.collected import Update
+    from gradsharding._coordinator.rounds.reading.collected import Update
     from gradsharding._tools.averaging.stored_model import StoredModel
 
     Values = NDArray[np.float64]

@@ -11,17 +11,17 @@ from gradsharding._coordinator.planning.plan import Plan
 from gradsharding._coordinator.planning.planner import assumed_plan, check_patch, expected
 from gradsharding._coordinator.planning.sizing import memory
 from gradsharding._coordinator.planning.sizing.tuning import DEFAULT, Tuning
-from gradsharding._coordinator.rounds.collection.base_model import BaseInputs, read_base_inputs
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._coordinator.rounds.collection.collect import Collector, closing_count
-from gradsharding._coordinator.rounds.collection.collected import Collected
 from gradsharding._coordinator.rounds.collection.config_files import (
     config_bytes,
     config_files,
     config_warnings,
 )
-from gradsharding._coordinator.rounds.collection.membership import describe_members
 from gradsharding._coordinator.rounds.collection.propose import no_quorum, propose, quorum_failure
 from gradsharding._coordinator.rounds.forecast import KnownInputs
+from gradsharding._coordinator.rounds.reading.base_model import BaseInputs, read_base_inputs
+from gradsharding._coordinator.rounds.reading.collected import Collected
 from gradsharding._coordinator.rounds.rules.manifest import copied_of, roles_of
 from gradsharding._coordinator.rounds.state.warnings import warnings_of
 from gradsharding._shared.store import Bucket

@@ -4,7 +4,7 @@ from dataclasses import asdict
 
 from gradsharding._coordinator.planning.estimates.traffic import sampled_download
 from gradsharding._coordinator.planning.inputs.participant import UpdateObject
-from gradsharding._coordinator.rounds.collection.update_reader import UpdateReader
+from gradsharding._coordinator.rounds.reading.update_reader import UpdateReader
 from gradsharding._shared.store import Bucket
 from gradsharding._site.federation.lineage import MAX_ROUNDS
 from gradsharding._site.needs import SeriesKind, site_needs

@@ -10,13 +10,13 @@ from typing import Any, Literal
 from gradsharding._coordinator.members.expiry import expiry_warning, read_marks
 from gradsharding._coordinator.planning.estimates.traffic import recorded_bytes
 from gradsharding._coordinator.planning.inputs.metrics import member_coverage
-from gradsharding._coordinator.rounds.collection.status_notices import find_notices
 from gradsharding._coordinator.rounds.participation import (
     ABSENT,
     SITTING_OUT,
     Participation,
     client_outcomes,
 )
+from gradsharding._coordinator.rounds.reading.status_notices import find_notices
 from gradsharding._coordinator.rounds.results import (
     committed_manifest,
     ended_manifest,

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 
 from gradsharding._coordinator.planning.inputs.metrics import format_metrics
-from gradsharding._coordinator.rounds.collection.membership import describe_members
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._coordinator.series.stepping.position import SeriesPosition
 from gradsharding._shared.abbreviation import format_seconds
 from gradsharding._shared.documents.manifest import Manifest

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from gradsharding._coordinator.rounds.collection.membership import describe_members
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._coordinator.series.edits import (
     check_edit,
     lowers_quorum,

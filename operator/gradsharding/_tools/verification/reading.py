@@ -17,7 +17,7 @@ from gradsharding._coordinator.planning.inputs.participant import UpdateObject
 from gradsharding._coordinator.planning.inputs.secure import locate_words
 from gradsharding._coordinator.planning.outputs.output_header import output_metadata
 from gradsharding._coordinator.planning.outputs.split import OutputFile, index_text
-from gradsharding._coordinator.rounds.collection.update_reader import UpdateReader
+from gradsharding._coordinator.rounds.reading.update_reader import UpdateReader
 from gradsharding._shared.store import Bucket, ObjectInfo
 from gradsharding._tools.verification.encoded import EncodedUpdate
 from gradsharding._tools.verification.manifest import CommittedRound, UsedUpdate

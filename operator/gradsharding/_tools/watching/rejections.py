@@ -6,8 +6,8 @@ members with credentials do not have.
 
 from dataclasses import replace
 
-from gradsharding._coordinator.rounds.collection.base_model import BaseInputs, read_base_inputs
 from gradsharding._coordinator.rounds.collection.collect import Collector
+from gradsharding._coordinator.rounds.reading.base_model import BaseInputs, read_base_inputs
 from gradsharding._shared.documents.keys import prefix_of
 from gradsharding._tools.reports.report import SeriesReport
 from gradsharding._tools.session.runtime import Runtime

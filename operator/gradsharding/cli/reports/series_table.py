@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from gradsharding._coordinator.planning.inputs.metrics import format_share
-from gradsharding._coordinator.rounds.collection.membership import describe_members
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._coordinator.rounds.participation import status_words
 from gradsharding._shared.abbreviation import (
     format_bytes,

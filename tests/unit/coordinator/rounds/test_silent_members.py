@@ -10,9 +10,9 @@ from support.round_kit import PREFIX, Clock, make_round, run, spec, tensors, upl
 from support.secure_kit import make_roster
 from support.secure_rounds import DEADLINE, Coordinator, Sites, secure_spec
 
-from gradsharding._coordinator.rounds.collection.collected import Attendance, Collected, Rejection
-from gradsharding._coordinator.rounds.collection.eligibility import Lateness
-from gradsharding._coordinator.rounds.collection.silence import Silence, find_silence, renewal_limit
+from gradsharding._coordinator.rounds.checks.silence import Silence, find_silence, renewal_limit
+from gradsharding._coordinator.rounds.reading.collected import Attendance, Collected, Rejection
+from gradsharding._coordinator.rounds.reading.eligibility import Lateness
 from gradsharding._coordinator.rounds.state.step import Calls
 from gradsharding._shared.documents.sit_out import notice_for
 from gradsharding._shared.secure.phases import Phase, message_key

@@ -8,8 +8,8 @@ from support.member_series import with_members
 from support.memory_store import MemoryStore
 
 from gradsharding._coordinator.members.grants import Grant, member_grant
-from gradsharding._coordinator.rounds.collection.silence import Silence
-from gradsharding._coordinator.rounds.collection.status_notices import (
+from gradsharding._coordinator.rounds.checks.silence import Silence
+from gradsharding._coordinator.rounds.reading.status_notices import (
     describe_notices,
     ended_warnings,
     warning_delay,

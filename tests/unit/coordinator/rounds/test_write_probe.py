@@ -9,8 +9,8 @@ from support.round_kit import PREFIX, SMALL, Clock, make_round, run, spec, tenso
 from support.secure_kit import make_roster
 from support.secure_rounds import DEADLINE, Coordinator, Sites, secure_spec
 
-from gradsharding._coordinator.rounds.collection.collected import Collected
 from gradsharding._coordinator.rounds.options import RoundOptions
+from gradsharding._coordinator.rounds.reading.collected import Collected
 from gradsharding._coordinator.rounds.reconcile import Round
 from gradsharding._coordinator.rounds.rules.write_probe import WriteProbe
 from gradsharding._coordinator.rounds.state.step import Calls, Intent, RoundPhase

@@ -4,12 +4,12 @@ import pytest
 from support.memory_store import MemoryStore
 from support.small_updates import collect, put, reasons, weights
 
-from gradsharding._coordinator.rounds.collection import header_worker
-from gradsharding._coordinator.rounds.collection.collected import Update
-from gradsharding._coordinator.rounds.collection.frozen_weights import (
+from gradsharding._coordinator.rounds.checks.frozen_weights import (
     frozen_warnings,
     reject_other_frozen,
 )
+from gradsharding._coordinator.rounds.reading import header_worker
+from gradsharding._coordinator.rounds.reading.collected import Update
 from gradsharding.formats import UpdateHeader, safetensors
 from gradsharding.formats.metadata.frozen import FROZEN, Sketch, frozen_mark, marked_frozen
 

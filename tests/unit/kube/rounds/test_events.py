@@ -3,8 +3,8 @@
 from itertools import pairwise
 from types import SimpleNamespace
 
-from gradsharding._coordinator.rounds.collection.collected import Rejection
 from gradsharding._coordinator.rounds.collection.collection_status import waiting_step
+from gradsharding._coordinator.rounds.reading.collected import Rejection
 from gradsharding._coordinator.rounds.state.step import Counts, RoundPhase
 from gradsharding.errors.reason import Reason
 from gradsharding.kube.rounds.events import AttemptReporter

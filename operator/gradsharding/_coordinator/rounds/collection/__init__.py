@@ -1,1 +1,1 @@
-"""Find a round's updates and validate their headers. Start at ``collect.py``."""
+"""Collect a round's updates with ``reading`` and ``checks``. Start at ``collect.py``."""

@@ -3,14 +3,14 @@
 from dataclasses import replace
 from datetime import UTC, datetime
 
-from gradsharding._coordinator.rounds.collection.candidates import conversion_hint, describe_ignored
-from gradsharding._coordinator.rounds.collection.collected import Collected, describe_awaited
-from gradsharding._coordinator.rounds.collection.membership import (
+from gradsharding._coordinator.rounds.checks.membership import (
     RoundMembers,
     describe_members,
     too_few_members,
 )
-from gradsharding._coordinator.rounds.collection.status_notices import describe_notices
+from gradsharding._coordinator.rounds.reading.candidates import conversion_hint, describe_ignored
+from gradsharding._coordinator.rounds.reading.collected import Collected, describe_awaited
+from gradsharding._coordinator.rounds.reading.status_notices import describe_notices
 from gradsharding._coordinator.rounds.state.rejections import MAX_CAUSE_CHARACTERS, RejectedUpdate
 from gradsharding._coordinator.rounds.state.step import Counts, RoundPhase, Step
 from gradsharding.api.sections import UpdatesSpec

@@ -10,7 +10,7 @@ does it write as much as a site sends at once.
 from dataclasses import replace
 from math import inf
 
-from gradsharding._coordinator.rounds.collection.collected import Collected
+from gradsharding._coordinator.rounds.reading.collected import Collected
 from gradsharding._coordinator.rounds.rules.context import Context
 from gradsharding._coordinator.rounds.rules.probe_uploads import ProbeUploads
 from gradsharding._coordinator.rounds.state.step import Step

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from gradsharding._coordinator.planning.inputs.layout import TensorLayout
 from gradsharding._coordinator.planning.inputs.secure import SecurePlan
+from gradsharding._coordinator.rounds.checks.membership import describe_members
+from gradsharding._coordinator.rounds.checks.silence import Silence
 from gradsharding._coordinator.rounds.collection.collect import Collector
-from gradsharding._coordinator.rounds.collection.collected import Collected, Rejection
-from gradsharding._coordinator.rounds.collection.membership import describe_members
-from gradsharding._coordinator.rounds.collection.silence import Silence
+from gradsharding._coordinator.rounds.reading.collected import Collected, Rejection
 from gradsharding._coordinator.rounds.secure.board import Board, Message
 from gradsharding._coordinator.rounds.secure.phase_status import Attendees, waiting_step
 from gradsharding._coordinator.rounds.state import step

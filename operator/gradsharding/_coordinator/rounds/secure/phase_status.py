@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from gradsharding._coordinator.rounds.collection.collected import Collected
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._coordinator.rounds.collection.collection_status import member_rejections
-from gradsharding._coordinator.rounds.collection.membership import describe_members
+from gradsharding._coordinator.rounds.reading.collected import Collected
 from gradsharding._coordinator.rounds.secure.board import Message
 from gradsharding._coordinator.rounds.state import step
 from gradsharding._shared.documents.manifest import SecureRecord

@@ -15,7 +15,7 @@ from dataclasses import replace
 from itertools import count
 from typing import NamedTuple
 
-from gradsharding._coordinator.rounds.collection.base_model import companion_keys
+from gradsharding._coordinator.rounds.reading.base_model import companion_keys
 from gradsharding._coordinator.rounds.results import committed_manifest, ended_manifest
 from gradsharding._coordinator.rounds.rules.cleanup import sweep_uploads
 from gradsharding._coordinator.rounds.state.keys import Keys

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from gradsharding._coordinator.rounds.collection.membership import describe_members
+from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._coordinator.series.actions import Defer, OwnedRound, RetryRound
 from gradsharding._coordinator.series.housekeeping.maintenance import SeriesStanding
 from gradsharding._coordinator.series.progress import SeriesProgress

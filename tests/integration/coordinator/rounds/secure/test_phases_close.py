@@ -17,8 +17,8 @@ from support.secure_rounds import (
     secure_spec,
 )
 
-from gradsharding._coordinator.rounds.collection.header_worker import IN_PLACE_BYTES
-from gradsharding._coordinator.rounds.collection.masked import NOT_MASKED
+from gradsharding._coordinator.rounds.checks.masked import NOT_MASKED
+from gradsharding._coordinator.rounds.reading.header_worker import IN_PLACE_BYTES
 from gradsharding._coordinator.rounds.secure import progress
 from gradsharding._coordinator.rounds.secure.exchange import NOT_A_SURVIVOR, OTHER_CONTEXT
 from gradsharding._coordinator.rounds.state.step import Calls, Intent

@@ -20,7 +20,7 @@ from gradsharding._coordinator.rounds.collection.collect import (
     quorum,
     select,
 )
-from gradsharding._coordinator.rounds.collection.collected import Collected
+from gradsharding._coordinator.rounds.reading.collected import Collected
 from gradsharding.errors import StoreRefused, StoreUnreachable
 from gradsharding.errors.reason.rejection_code import NO_ROOM
 from gradsharding.formats import FRONT_BYTES

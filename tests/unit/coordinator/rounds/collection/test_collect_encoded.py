@@ -19,10 +19,10 @@ from support.small_updates import accepted, collect, put, reasons, warned
 
 from gradsharding._coordinator.planning.inputs.layout import TensorLayout
 from gradsharding._coordinator.planning.inputs.participant import UpdateObject
-from gradsharding._coordinator.rounds.collection import header_worker
 from gradsharding._coordinator.rounds.collection.collect import Collector, CollectorLimits
-from gradsharding._coordinator.rounds.collection.headers import Headers
-from gradsharding._coordinator.rounds.collection.update_reader import UpdateReader
+from gradsharding._coordinator.rounds.reading import header_worker
+from gradsharding._coordinator.rounds.reading.headers import Headers
+from gradsharding._coordinator.rounds.reading.update_reader import UpdateReader
 from gradsharding.formats import safetensors
 from gradsharding.formats.metadata import patch
 from gradsharding_reducer.task import Span

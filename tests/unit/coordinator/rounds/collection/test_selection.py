@@ -20,7 +20,7 @@ from support.round_kit import (
     upload,
 )
 
-from gradsharding._coordinator.rounds.collection.compatibility import NOT_NAMED, SAME_NAME
+from gradsharding._coordinator.rounds.checks.compatibility import NOT_NAMED, SAME_NAME
 from gradsharding._tools.plans.preview import preview
 from gradsharding._tools.verification.verify import verify
 from gradsharding.cli.ui.preview import rows

@@ -8,9 +8,9 @@ from support.role_models import BASE, NOISE, SECRET, aggregate, changes, model
 from support.round_kit import OUTPUT, SMALL, make_round, output_tensors, run, spec, upload
 
 from gradsharding._coordinator.planning.plan import Plan
-from gradsharding._coordinator.rounds.collection.base_model import read_base_inputs
 from gradsharding._coordinator.rounds.collection.collect import Collector
 from gradsharding._coordinator.rounds.collection.propose import propose
+from gradsharding._coordinator.rounds.reading.base_model import read_base_inputs
 from gradsharding._coordinator.rounds.state.keys import Keys
 from gradsharding._tools.verification.verify import verify
 

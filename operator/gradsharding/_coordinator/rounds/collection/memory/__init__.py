@@ -1,4 +1,0 @@
-"""Limit the memory that sites' uploads take while they are read, and while a round keeps them.
-
-The memory of parsing is limited in ``collection/header_worker.py``.
-"""

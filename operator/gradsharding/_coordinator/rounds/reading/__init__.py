@@ -1,0 +1,1 @@
+"""Read the headers and sampled values of updates and models. Start at ``candidates.py``."""
