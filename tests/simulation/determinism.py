@@ -14,9 +14,9 @@ from simulation.threads import simulated_threading
 
 from gradsharding._coordinator.execution.dispatcher import Dispatcher
 from gradsharding._coordinator.execution.update_urls import UpdateUrls
-from gradsharding._coordinator.rounds.collecting import Collection
 from gradsharding._coordinator.rounds.options import RoundOptions
 from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.rules.collecting import Collection
 from gradsharding._shared import parallel
 from gradsharding._shared.store.wire.connections import Connections
 from gradsharding._shared.store.wire.outages import Watch

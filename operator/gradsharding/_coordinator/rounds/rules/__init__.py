@@ -1,4 +1,4 @@
-"""The rules that take a planned round to its outcome.
+"""The rules that take a round to its outcome.
 
-Start at ``revise.py``, then ``complete.py``.
+Start at ``collecting.py``, then ``revise.py`` and ``complete.py``.
 """
