@@ -189,6 +189,6 @@ def observed_maps(wrap):
         patch.setattr(parallel._Helper, "try_start", lambda _helper: False)
         patch.setattr(ThreadPoolExecutor, "map", pool_map)
         for module in product:
-            if module is not parallel and vars(module).get("parallel_map") is parallel_map:
+            if vars(module).get("parallel_map") is parallel_map:
                 patch.setattr(module, "parallel_map", observed)
         yield

@@ -4,6 +4,7 @@ No call outlives the map, whether it returns, fails or is interrupted, so a call
 what the calls use. A caller that needs another policy for errors wraps its function:
 ``transport/connection/parallel.py`` cancels running calls, and ``members/documents.py`` carries on.
 ``parallel_map`` returns all results at once, and ``results_in_order`` streams them.
+``read_each`` overlaps store reads, with one bound on the threads of all rounds in the process.
 """
 
 import os
@@ -12,9 +13,19 @@ import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from queue import Empty, SimpleQueue
+from typing import Any
 
 _INTERRUPT_POLL_SECONDS = 0.2
 _CALLS_AHEAD_PER_THREAD = 2
+
+MAX_THREADS = 64
+"""Additional threads in the whole process. Without a free one, a caller reads sequentially, so a
+slow store never blocks the rounds of another."""
+
+MAX_AT_ONCE = 8
+"""Concurrent reads of one caller."""
+
+_free_threads = threading.BoundedSemaphore(MAX_THREADS)
 
 
 def usable_cores() -> int:
@@ -87,6 +98,24 @@ def parallel_map[T, R](
     if errors:
         raise errors[min(errors)]
     return [results[index] for index in range(len(results))]
+
+
+def read_each[T, U](
+    read: Callable[[T], U], items: Iterable[T], threads: threading.Semaphore = _free_threads
+) -> list[U]:
+    """Return ``read(item)`` for each item. The reads must be valid in any order.
+
+    No read outlives the call. After an error no further read starts, and the error of the earliest
+    item is raised, as in a sequential loop.
+    """
+    return parallel_map(read, items, MAX_AT_ONCE, name="read", budget=threads)
+
+
+def read_both[T, U](first: Callable[[], T], second: Callable[[], U]) -> tuple[T, U]:
+    """Return the results of two reads, as ``read_each`` does."""
+    reads: list[Callable[[], Any]] = [first, second]
+    first_result, second_result = read_each(lambda read: read(), reads)
+    return first_result, second_result
 
 
 def results_in_order[R](

@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 
 from gradsharding._coordinator.members.documents import concurrently
 from gradsharding._coordinator.rounds.results import committed_manifest
-from gradsharding._coordinator.rounds.state.overlap import read_both
 from gradsharding._coordinator.rounds.views import ANYONE, Views, view_key
 from gradsharding._shared.documents.keys import MANIFEST_SUFFIX, VIEWS_SUFFIX
 from gradsharding._shared.documents.urls import ObjectLocation
+from gradsharding._shared.parallel import read_both
 from gradsharding._shared.store import Bucket
 from gradsharding.api.series import SeriesSpec
 

@@ -10,9 +10,9 @@ from gradsharding._coordinator.members.document_size import check_document_size
 from gradsharding._coordinator.members.expiry import ExpiredMembers, expiry_warning
 from gradsharding._coordinator.members.keeper import POLL_SECONDS, AccessKeeper, Issued
 from gradsharding._coordinator.rounds.checks.membership import describe_members
-from gradsharding._coordinator.rounds.state.overlap import read_both
 from gradsharding._coordinator.rounds.state.rejections import RoundRejections
 from gradsharding._coordinator.series.pointer.writer import PointerWriter
+from gradsharding._shared.parallel import read_both
 from gradsharding._shared.store import Bucket
 from gradsharding._shared.store.clock import monotonic_for, store_clock
 from gradsharding.api.pointer import Pointer, SeriesState

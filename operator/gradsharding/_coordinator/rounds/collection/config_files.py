@@ -11,7 +11,6 @@ from contextlib import nullcontext
 from typing import NamedTuple
 
 from gradsharding._coordinator.planning.inputs.layout import Tensor
-from gradsharding._coordinator.rounds.state.overlap import read_each
 from gradsharding._shared.documents.config_limits import MAX_BYTES, MAX_FILES, MAX_TOTAL_BYTES
 from gradsharding._shared.documents.evaluation import SUFFIX as EVALUATIONS_SUFFIX
 from gradsharding._shared.documents.keys import (
@@ -20,6 +19,7 @@ from gradsharding._shared.documents.keys import (
     SERIES_SUFFIX,
     VIEWS_SUFFIX,
 )
+from gradsharding._shared.parallel import read_each
 from gradsharding._shared.store import Bucket
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, RoundFailed, StoreRefused

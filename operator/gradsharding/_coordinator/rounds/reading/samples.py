@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from gradsharding._coordinator.planning.inputs.layout import placed
 from gradsharding._coordinator.planning.inputs.sampling import SAMPLED_TENSORS, is_large_float
-from gradsharding._coordinator.rounds.state.overlap import read_each
+from gradsharding._shared.parallel import read_each
 from gradsharding.formats.metadata.buffers import mark_in, marked_buffers
 from gradsharding.formats.resemblance import resemblance
 from gradsharding.formats.tensor_roles import statistics

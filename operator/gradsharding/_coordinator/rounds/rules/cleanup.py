@@ -9,8 +9,8 @@ from gradsharding._coordinator.rounds.rules.context import Context
 from gradsharding._coordinator.rounds.state.keys import Keys
 from gradsharding._coordinator.rounds.state.outcome import Verdict
 from gradsharding._coordinator.rounds.state.output import auxiliary_keys, read_output
-from gradsharding._coordinator.rounds.state.overlap import read_both, read_each
 from gradsharding._coordinator.rounds.state.round_store import Listing
+from gradsharding._shared.parallel import read_both, read_each
 from gradsharding._shared.store import Bucket
 from gradsharding._shared.store.bucket import may_be_aliased
 from gradsharding_reducer.task import ContractError

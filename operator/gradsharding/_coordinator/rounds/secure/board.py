@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from gradsharding._coordinator.rounds.state.overlap import read_each
+from gradsharding._shared.parallel import read_each
 from gradsharding._shared.secure.phases import (
     FOLDER,
     MESSAGE_LIMIT,

@@ -19,9 +19,9 @@ from gradsharding._coordinator.planning.estimates.cost import (
     Requests,
     total,
 )
-from gradsharding._coordinator.rounds.state.overlap import MAX_AT_ONCE, read_each
 from gradsharding._coordinator.rounds.state.step import Calls
 from gradsharding._coordinator.rounds.state.timing import Timing
+from gradsharding._shared.parallel import MAX_AT_ONCE, read_each
 from gradsharding.api.members import Member
 
 PATIENCE = 20
