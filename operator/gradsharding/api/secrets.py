@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from gradsharding._shared.abbreviation import and_more
+from gradsharding._shared.text import and_more
 from gradsharding.errors import ResourceError
 
 MAX_LISTED_KEYS = 10

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from gradsharding._shared.abbreviation import and_more
+from gradsharding._shared.text import and_more
 from gradsharding.api.fields import Fields, describe_value
 from gradsharding.errors import ModelWarning, ResourceError
 from gradsharding.errors.reason import WarningCode

@@ -13,8 +13,8 @@ from rich.text import Text
 
 from gradsharding._coordinator.planning.inputs.metrics import format_metrics
 from gradsharding._coordinator.rounds.participation import status_words
-from gradsharding._shared.abbreviation import format_count
 from gradsharding._shared.secure.phases import Phase
+from gradsharding._shared.text import format_count
 from gradsharding.api.pointer import SeriesState
 from gradsharding.cli.reports import evaluations
 from gradsharding.cli.reports.long_history import TERMINAL_MEMBERS, TERMINAL_ROUNDS

@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterator
 
 from gradsharding._coordinator.planning.inputs.metrics import format_metrics
-from gradsharding._shared.abbreviation import format_rounds
+from gradsharding._shared.text import format_rounds
 from gradsharding._tools.reports.left_out import describe_counts
 from gradsharding._tools.running.series import SeriesCallbacks
 from gradsharding._tools.session.results import RoundResult, SeriesResult

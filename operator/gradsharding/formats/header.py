@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from gradsharding._shared.abbreviation import abbreviate
+from gradsharding._shared.text import abbreviate
 from gradsharding.errors import UpdateError
 from gradsharding_reducer.task import DTYPES
 

@@ -16,7 +16,7 @@ from gradsharding._coordinator.platforms.base import (
 )
 from gradsharding._coordinator.rounds.state.custom_faults import missing_file
 from gradsharding._coordinator.rounds.state.step import StoreTrouble
-from gradsharding._shared.abbreviation import format_count
+from gradsharding._shared.text import format_count
 from gradsharding.errors import RoundFailed
 from gradsharding.errors.reason import Reason
 from gradsharding_reducer.custom.declaration import CustomFunction

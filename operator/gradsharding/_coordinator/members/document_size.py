@@ -8,10 +8,10 @@ from datetime import timedelta
 
 from gradsharding._coordinator.members.grants import update_of
 from gradsharding._coordinator.members.upload_layout import upload_layout
-from gradsharding._shared.abbreviation import format_mib
 from gradsharding._shared.store import Bucket
 from gradsharding._shared.store.s3.multipart import upload_query
 from gradsharding._shared.store.wire.requests import MAX_BODY
+from gradsharding._shared.text import format_mib
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ResourceError
 

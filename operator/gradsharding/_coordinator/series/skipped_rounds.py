@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 
 from gradsharding._coordinator.series.progress import SeriesProgress
 from gradsharding._coordinator.series.records import RoundRecord, read_record
-from gradsharding._shared.abbreviation import abbreviate
 from gradsharding._shared.store import Bucket
+from gradsharding._shared.text import abbreviate
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import SKIP, SeriesSpec
 from gradsharding.errors import ModelWarning

@@ -1,7 +1,7 @@
 """Say what a model lacks because its round did not aggregate every tensor."""
 
-from gradsharding._shared.abbreviation import abbreviate
 from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._shared.text import abbreviate
 
 
 def describe_local_tensors(manifest: Manifest) -> str | None:

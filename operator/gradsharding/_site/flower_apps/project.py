@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
-from gradsharding._shared.abbreviation import abbreviate
+from gradsharding._shared.text import abbreviate
 from gradsharding._site.joining.errors import SetupError
 
 Config = dict[str, Any]

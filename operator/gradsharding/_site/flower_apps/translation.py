@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from gradsharding._shared.abbreviation import format_bytes
+from gradsharding._shared.text import format_bytes
 from gradsharding._site.flower_apps.initial_model import (
     MODEL_FILE,
     read_given_model,

@@ -7,8 +7,8 @@ import stat
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from gradsharding._shared.abbreviation import format_bytes
 from gradsharding._shared.documents.site_failure import ENLARGE_VOLUME, is_in_pod
+from gradsharding._shared.text import format_bytes
 from gradsharding._site.joining.command.trainer_output import SUFFIXES
 from gradsharding._site.joining.local_folder import LOCAL
 

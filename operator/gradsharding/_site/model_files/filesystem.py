@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from gradsharding._shared.abbreviation import format_bytes
+from gradsharding._shared.text import format_bytes
 from gradsharding._site.model_files.file_errors import naming, retry_if_in_use, retry_if_stale
 
 _SHARED_PARTIAL = re.compile(r"(.+)\.[0-9a-f]{8}\.partial")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from gradsharding._coordinator.rounds.checks.site_settings import Settings, settings_warnings
-from gradsharding._shared.abbreviation import and_more
+from gradsharding._shared.text import and_more
 from gradsharding.errors import ModelWarning, UpdateError
 from gradsharding.errors.reason import WarningCode
 from gradsharding.formats import quoted

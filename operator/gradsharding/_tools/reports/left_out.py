@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from gradsharding._coordinator.rounds.participation import Participation
-from gradsharding._shared.abbreviation import abbreviate, and_more, format_count, format_rounds
+from gradsharding._shared.text import abbreviate, and_more, format_count, format_rounds
 from gradsharding._tools.reports.report import RoundSummary
 
 _NAMED_SITES = 5

@@ -34,12 +34,12 @@ from gradsharding._coordinator.series.records import read_record
 from gradsharding._coordinator.series.restart_record import with_restarts
 from gradsharding._coordinator.series.skipped_rounds import ends_in_failure, latest_failures
 from gradsharding._coordinator.series.stepping.position import deferred
-from gradsharding._shared.abbreviation import abbreviate
 from gradsharding._shared.documents.keys import MANIFEST_SUFFIX
 from gradsharding._shared.documents.local_tensors import describe_local_tensors
 from gradsharding._shared.documents.manifest import Manifest
 from gradsharding._shared.documents.shapes import DocumentError
 from gradsharding._shared.documents.sit_out import NOTICE_BYTES
+from gradsharding._shared.text import abbreviate
 from gradsharding._tools.reports.ancestry import Ancestry, AncestryReader
 from gradsharding._tools.reports.evaluations import EvaluationSummary, StoredEvaluations
 from gradsharding._tools.reports.outliers import Outlier, OutlierSearch

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator
 from gradsharding._coordinator.planning.inputs.metrics import format_metrics
 from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._coordinator.series.stepping.position import SeriesPosition
-from gradsharding._shared.abbreviation import format_seconds
 from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._shared.text import format_seconds
 from gradsharding._tools.session.results import RoundResult
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors.reason import Reason

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from gradsharding._coordinator.rounds.results import committed_manifest
-from gradsharding._shared.abbreviation import format_count
+from gradsharding._shared.text import format_count
 from gradsharding._tools.session.arguments import (
     VARIABLE,
     UsageError,

@@ -6,7 +6,7 @@ import json
 import textwrap
 from typing import TYPE_CHECKING, NamedTuple
 
-from gradsharding._shared.abbreviation import format_count, format_rounds
+from gradsharding._shared.text import format_count, format_rounds
 from gradsharding._tools.reports.ancestry import BY_EXAMPLES, BY_ROSTER
 from gradsharding._tools.reports.shares import has_shares
 from gradsharding.cli.reports.long_history import PAGE_ROUNDS, newest_rows

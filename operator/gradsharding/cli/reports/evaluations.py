@@ -6,7 +6,7 @@ from collections import Counter
 from statistics import median_high, median_low
 from typing import TYPE_CHECKING
 
-from gradsharding._shared.abbreviation import abbreviate, format_score, natural_order
+from gradsharding._shared.text import abbreviate, format_score, natural_order
 from gradsharding._tools.reports.evaluations import shortfall
 from gradsharding.api.series import MAX, MIN
 from gradsharding.cli.ui.summary import named

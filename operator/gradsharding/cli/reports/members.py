@@ -6,9 +6,9 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from gradsharding._coordinator.rounds.participation import ABSENT, SITTING_OUT, status_words
-from gradsharding._shared.abbreviation import abbreviate, format_rounds, format_score
 from gradsharding._shared.documents.site_values import NORM, SECONDS
 from gradsharding._shared.documents.status_notice import SiteState
+from gradsharding._shared.text import abbreviate, format_rounds, format_score
 from gradsharding._tools.reports.outliers import latest_rounds
 from gradsharding.cli.reports import evaluations
 from gradsharding.cli.reports.ancestry import total_cells

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from gradsharding._shared.abbreviation import abbreviate, format_score, natural_order
+from gradsharding._shared.text import abbreviate, format_score, natural_order
 from gradsharding._tools.reports.evaluations import EvaluationSummary
 from gradsharding.cli.reports import evaluations
 from gradsharding.cli.reports.report_page import TEMPLATES

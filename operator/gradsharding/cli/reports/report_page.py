@@ -14,8 +14,8 @@ from gradsharding._coordinator.rounds.participation import (
 )
 from gradsharding._coordinator.rounds.report import RESPONDED
 from gradsharding._coordinator.rounds.state.outcome import Attempt, stored_attempts
-from gradsharding._shared.abbreviation import format_bytes, format_count
 from gradsharding._shared.documents.manifest import LEFT_OUT, Manifest
+from gradsharding._shared.text import format_bytes, format_count
 from gradsharding._tools.reports.shares import round_shares
 from gradsharding.cli.reports.ancestry import format_percent
 from gradsharding.cli.reports.series_table import method_words

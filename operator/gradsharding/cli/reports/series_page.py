@@ -10,7 +10,7 @@ from math import inf
 from statistics import median_low
 from typing import TYPE_CHECKING, NamedTuple
 
-from gradsharding._shared.abbreviation import (
+from gradsharding._shared.text import (
     format_bytes,
     format_ranges,
     format_score,

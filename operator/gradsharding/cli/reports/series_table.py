@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 from gradsharding._coordinator.planning.inputs.metrics import format_share
 from gradsharding._coordinator.rounds.checks.membership import describe_members
 from gradsharding._coordinator.rounds.participation import status_words
-from gradsharding._shared.abbreviation import (
+from gradsharding._shared.secure.phases import Phase
+from gradsharding._shared.text import (
     format_bytes,
     format_rounds,
     format_score,
     format_seconds,
 )
-from gradsharding._shared.secure.phases import Phase
 from gradsharding._tools.reports.left_out import describe_sites, exclusion_warning, left_out
 from gradsharding._tools.reports.reader import COUNTED_LATER
 from gradsharding.api.series import ALL_DISCARDED, UNSCORED

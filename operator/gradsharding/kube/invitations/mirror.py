@@ -19,8 +19,8 @@ from dataclasses import dataclass
 
 from gradsharding._coordinator.members.delivery import Delivery
 from gradsharding._coordinator.rounds.state.timing import Cadence
-from gradsharding._shared.abbreviation import abbreviate
 from gradsharding._shared.store.clock import monotonic_for
+from gradsharding._shared.text import abbreviate
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning
 from gradsharding.errors.reason import WarningCode

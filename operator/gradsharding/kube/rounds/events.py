@@ -11,7 +11,7 @@ from typing import Any
 from gradsharding._coordinator.platforms.base import one_line
 from gradsharding._coordinator.rounds.report import RESPONDED
 from gradsharding._coordinator.rounds.state.outcome import Attempt
-from gradsharding._shared.abbreviation import abbreviate
+from gradsharding._shared.text import abbreviate
 from gradsharding.errors.reason import Reason
 from gradsharding.errors.reason.rejection_code import RejectionCode, rejection_code
 from gradsharding.kube.rounds.status import blocked_by, find_condition

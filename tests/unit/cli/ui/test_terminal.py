@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from gradsharding._shared.abbreviation import format_bytes
+from gradsharding._shared.text import format_bytes
 from gradsharding.cli.ui import terminal
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from gradsharding._coordinator.planning.inputs.layout import TensorLayout
-from gradsharding._shared.abbreviation import abbreviate, and_more
+from gradsharding._shared.text import abbreviate, and_more
 from gradsharding.formats import TensorEntry, UpdateHeader, quoted
 from gradsharding.formats.differences import TensorKind, difference
 from gradsharding.formats.tensor_roles import quantized

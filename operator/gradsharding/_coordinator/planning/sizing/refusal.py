@@ -13,7 +13,7 @@ from gradsharding._coordinator.planning.sizing.memory import (
     MAX_TIMEOUT_SECONDS,
 )
 from gradsharding._coordinator.planning.sizing.pace import sure_rate
-from gradsharding._shared.abbreviation import format_mib
+from gradsharding._shared.text import format_mib
 from gradsharding.errors import RoundFailed
 from gradsharding.errors.reason import Reason
 from gradsharding_reducer.methods import DEFAULT, METHODS

@@ -31,7 +31,7 @@ from gradsharding._coordinator.planning.sizing.request import SizingRequest
 from gradsharding._coordinator.planning.sizing.scatter import Scatter
 from gradsharding._coordinator.planning.sizing.sizes import choose
 from gradsharding._coordinator.planning.sizing.tuning import DEFAULT, Tuning
-from gradsharding._shared.abbreviation import format_mib
+from gradsharding._shared.text import format_mib
 from gradsharding.api.aggregation import MAX_UPDATES
 from gradsharding.api.platforms import DEFAULT_PLATFORM, LAMBDA, Capabilities
 from gradsharding.errors import RoundFailed

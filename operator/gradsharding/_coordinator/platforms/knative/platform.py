@@ -52,7 +52,7 @@ from gradsharding._coordinator.platforms.method_check import require_passed
 from gradsharding._coordinator.platforms.outdated import ReleaseCheck
 from gradsharding._coordinator.platforms.reducer_errors import failure_type, reported_failure
 from gradsharding._coordinator.platforms.slots import Slots
-from gradsharding._shared.abbreviation import format_mib
+from gradsharding._shared.text import format_mib
 from gradsharding.api.platforms import KNATIVE
 from gradsharding.errors import RoundFailed
 from gradsharding.errors.reason import Reason

@@ -12,9 +12,9 @@ from gradsharding._coordinator.rounds.reading.collected import (
     Update,
 )
 from gradsharding._coordinator.rounds.reading.status_notices import find_notices
-from gradsharding._shared.abbreviation import abbreviate, format_count
 from gradsharding._shared.documents.keys import prefix_of
 from gradsharding._shared.store import ObjectInfo
+from gradsharding._shared.text import abbreviate, format_count
 from gradsharding.api.members import Member
 from gradsharding.errors.reason.rejection_code import NOT_A_MEMBER, RejectionCode
 from gradsharding.formats import quoted

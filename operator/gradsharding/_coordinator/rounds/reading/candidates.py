@@ -18,8 +18,8 @@ from gradsharding._coordinator.rounds.reading.header_worker import (
 from gradsharding._coordinator.rounds.reading.headers import Headers
 from gradsharding._coordinator.rounds.reading.memory.tensor_limit import text_bytes
 from gradsharding._coordinator.rounds.reading.update_reader import Parse, UpdateReader
-from gradsharding._shared.abbreviation import and_more
 from gradsharding._shared.store import Bucket, ObjectInfo
+from gradsharding._shared.text import and_more
 from gradsharding.errors import ObjectGone, StoreRefused, UpdateError
 from gradsharding.formats import HEADER_LIMIT, UpdateHeader, quoted
 from gradsharding.formats.checkpoint import Index, check_complete, digest, headers_of

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from gradsharding._shared.abbreviation import and_more
+from gradsharding._shared.text import and_more
 from gradsharding.errors.reason.rejection_code import RejectionCode
 from gradsharding_reducer.task import Extent, Span
 

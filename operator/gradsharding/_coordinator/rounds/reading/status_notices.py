@@ -4,7 +4,6 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from math import inf
 
-from gradsharding._shared.abbreviation import abbreviate
 from gradsharding._shared.documents.status_notice import (
     STATE_OF_SIZE,
     SiteState,
@@ -12,6 +11,7 @@ from gradsharding._shared.documents.status_notice import (
     status_key,
 )
 from gradsharding._shared.store import ObjectInfo
+from gradsharding._shared.text import abbreviate
 from gradsharding.errors import ModelWarning
 from gradsharding.errors.reason import WarningCode
 

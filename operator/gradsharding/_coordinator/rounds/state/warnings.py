@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any
 
 from gradsharding._coordinator.planning.inputs.layout import Selection
-from gradsharding._shared.abbreviation import and_more, format_count
+from gradsharding._shared.text import and_more, format_count
 from gradsharding.api.aggregation import momentum_warnings
 from gradsharding.errors import ModelWarning
 from gradsharding.errors.reason import WarningCode

@@ -23,8 +23,8 @@ from gradsharding._coordinator.series.history import stored_models, stored_round
 from gradsharding._coordinator.series.progress import SeriesProgress
 from gradsharding._coordinator.series.records import read_record
 from gradsharding._coordinator.series.restart_record import restarts_key
-from gradsharding._shared.abbreviation import abbreviate
 from gradsharding._shared.store import Bucket
+from gradsharding._shared.text import abbreviate
 from gradsharding.api.restarts import Restart, Restarts
 from gradsharding.api.series import SKIP, SeriesSpec
 from gradsharding.errors import StoreRefused

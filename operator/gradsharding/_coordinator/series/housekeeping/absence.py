@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from gradsharding._coordinator.rounds.participation import member_outcomes
 from gradsharding._coordinator.rounds.results import committed_manifest, ended_manifest
 from gradsharding._coordinator.series.progress import SeriesProgress
-from gradsharding._shared.abbreviation import and_more
 from gradsharding._shared.store import Bucket
+from gradsharding._shared.text import and_more
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ModelWarning
 from gradsharding.errors.reason import WarningCode

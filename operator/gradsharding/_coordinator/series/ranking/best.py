@@ -26,9 +26,9 @@ from gradsharding._coordinator.series.ranking.evaluations import (
 )
 from gradsharding._coordinator.series.ranking.updates import Reported, UpdateRanking
 from gradsharding._coordinator.series.ranking.value import Best, best_from, list_models
-from gradsharding._shared.abbreviation import abbreviate
 from gradsharding._shared.documents.evaluation import ModelEvaluations
 from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._shared.text import abbreviate
 from gradsharding.api.series import MAX, MIN, SeriesSpec
 from gradsharding.errors import ModelWarning
 from gradsharding.errors.reason import WarningCode

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 from gradsharding._coordinator.planning.inputs.metrics import MemberCoverage
 from gradsharding._coordinator.series.ranking.value import Best, Losses, best_from, list_models
-from gradsharding._shared.abbreviation import abbreviate
 from gradsharding._shared.documents.evaluation import ModelEvaluations, Score, weighted_mean
+from gradsharding._shared.text import abbreviate
 from gradsharding.api.series import MIN
 
 MAX_INCOMPARABLE = 8

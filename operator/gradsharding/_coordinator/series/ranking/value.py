@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from gradsharding._coordinator.planning.inputs.metrics import MemberCoverage, format_coverage
-from gradsharding._shared.abbreviation import format_score
+from gradsharding._shared.text import format_score
 
 
 @dataclass(frozen=True, slots=True)

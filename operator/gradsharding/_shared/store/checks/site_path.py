@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from gradsharding._shared.abbreviation import format_bytes
 from gradsharding._shared.store.checks.bench import (
     BODY_LIMIT_FIX,
     LIFETIME,
@@ -25,6 +24,7 @@ from gradsharding._shared.store.wire.connections import NoResponse, TimedOut
 from gradsharding._shared.store.wire.error_mapping import FORWARD_ERRORS
 from gradsharding._shared.store.wire.requests import MAX_BODY
 from gradsharding._shared.store.wire.tls import UnknownCa
+from gradsharding._shared.text import format_bytes
 from gradsharding.errors import StoreRefused
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gradsharding._shared.abbreviation import format_seconds
 from gradsharding._shared.documents.urls import UrlSet
+from gradsharding._shared.text import format_seconds
 from gradsharding._site.federation.access.base import SeriesAccess
 from gradsharding._site.federation.access.pin_record import PinRecord
 from gradsharding._site.transport.connection.url_access import UrlAccess

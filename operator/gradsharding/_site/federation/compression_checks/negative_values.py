@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from gradsharding._shared.abbreviation import abbreviate
+from gradsharding._shared.text import abbreviate
 from gradsharding._site.federation.compression_checks.sample import sample, spread
 from gradsharding.errors import ModelWarning
 from gradsharding.errors.reason import WarningCode

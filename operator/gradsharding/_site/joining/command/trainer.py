@@ -7,8 +7,8 @@ from functools import partial
 from math import floor
 from pathlib import Path
 
-from gradsharding._shared.abbreviation import format_bytes
 from gradsharding._shared.documents.status_notice import SiteState
+from gradsharding._shared.text import format_bytes
 from gradsharding._site.federation.assignment import Assignment
 from gradsharding._site.joining.command.process import describe_status, run_trainer
 from gradsharding._site.joining.command.run_files import RunFiles, TrainingFiles

@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from gradsharding._shared.abbreviation import and_more
 from gradsharding._shared.documents.site_failure import ENLARGE_VOLUME, is_in_pod
+from gradsharding._shared.text import and_more
 from gradsharding._site.model_files.file_errors import naming
 from gradsharding._site.model_files.filesystem import explain_full_disk
 from gradsharding._site.model_files.mapped import NO_MAPPING

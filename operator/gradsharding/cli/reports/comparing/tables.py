@@ -3,7 +3,7 @@
 import json
 from collections.abc import Iterator, Sequence
 
-from gradsharding._shared.abbreviation import abbreviate
+from gradsharding._shared.text import abbreviate
 from gradsharding._tools.reports.report import SeriesReport
 from gradsharding.cli.reports.comparing.runs import Metric, Run, differing_settings, metrics_of
 from gradsharding.cli.reports.comparing.seeds import Group, group_by_seed

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradsharding._shared.abbreviation import abbreviate, and_more
+from gradsharding._shared.text import abbreviate, and_more
 
 
 @pytest.mark.parametrize(
