@@ -1,4 +1,4 @@
-"""The parallel map without a budget. ``test_read_each.py`` tests it with one."""
+"""The parallel map without a budget. ``rounds/test_overlapping_reads.py`` tests it with one."""
 
 import signal
 import threading
