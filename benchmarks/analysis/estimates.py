@@ -103,6 +103,12 @@ def clients_usd_of(model: str) -> float:
     return clients_usd(MODELS[model].layout.size + _HEADER_BYTES)
 
 
+def invited_round_usd(counted: Mapping[str, float]) -> float:
+    """Return the price of an ``invited_series`` round: its counted requests, and its functions."""
+    functions_usd = PlannedRound(MODELS["resnet18"].layout, CLIENTS).functions_usd
+    return functions_usd + counted["gets"] * PRICES.get + counted["puts"] * PRICES.put
+
+
 def round_seconds(model: str, cpu_slowdown: int = 1) -> float:
     """Estimate a round on 16 functions of 256 MiB whose cores are this many times slower."""
     platform = RATES.platform

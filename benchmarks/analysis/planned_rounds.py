@@ -81,6 +81,11 @@ class PlannedRound:
         puts = of_updates(sizes.upload, self.sites, is_on_aws=True).puts
         return self._estimate["usd"] - gets * PRICES.get - puts * PRICES.put
 
+    @property
+    def functions_usd(self) -> float:
+        """Return Lambda's estimated charge alone."""
+        return self._estimate["usd_functions"]
+
     def with_recommended_memory(self) -> PlannedRound:
         """Return the same round in functions of the size that ``plan`` recommends."""
         memory_mib = size_for(self._spec, [self._plan]).memory_mib
