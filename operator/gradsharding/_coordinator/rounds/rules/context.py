@@ -7,9 +7,9 @@ from typing import Any
 from gradsharding._coordinator.planning.inputs.participant import ExcludedUpdate
 from gradsharding._coordinator.planning.plan import Plan
 from gradsharding._coordinator.planning.sizing.tuning import Tuning
+from gradsharding._coordinator.rounds.options import Price
 from gradsharding._coordinator.rounds.reading.collected import Collected
 from gradsharding._coordinator.rounds.rules.manifest import (
-    Price,
     failed_manifest,
     no_participation,
     participation_of,
