@@ -290,6 +290,17 @@ def test_only_a_complete_model_is_saved(path):
     assert list(saved(Wrapper(), path)) == ["generator/Dense_0/kernel"]
 
 
+def test_model_of_tf_keras_is_refused(path):
+    # Like the real one, it has weights and layers, but is no layer of Keras 3.
+    members = {"__module__": "tf_keras.src.engine.sequential", "weights": [], "_layers": []}
+    legacy = type("Sequential", (), members)()
+    with pytest.raises(UpdateError, match="Keras 3, not tf_keras"):
+        saved(legacy, path)
+    assert not path.exists()
+    with pytest.raises(UpdateError, match="Keras 3, not tf_keras"):
+        load_aggregate(legacy, {})
+
+
 if keras.backend.backend() == "torch":
     import torch
 

@@ -66,7 +66,10 @@ def keras_state(model: Any) -> KerasState:
     """Name the parts of a model. Raises UpdateError if some of its state would be left out."""
     if not is_keras(model):
         kind = type(model)
-        raise UpdateError(f"expected a model of Keras 3, not {kind.__module__}.{kind.__name__}")
+        raise UpdateError(
+            f"expected a model of Keras 3, not {kind.__module__}.{kind.__name__}: "
+            "build it with the package keras"
+        )
     if hasattr(model, "jax_state_sync"):  # during fit, JAX holds the values outside the variables
         model.jax_state_sync()
     layers = list(named_layers(model))
