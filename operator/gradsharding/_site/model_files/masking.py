@@ -26,7 +26,9 @@ from gradsharding.errors.reason import WarningCode
 from gradsharding.formats import quoted, safetensors
 from gradsharding.formats.header import IN_MEMORY
 from gradsharding.formats.metadata.content import marked_content
+from gradsharding.formats.metadata.identifiers import needs_equal_identifiers
 from gradsharding.formats.metadata.masked import MASKED, MaskedKind, MaskedTensor, masked_tensors
+from gradsharding.formats.tensor_roles import is_identifier
 from gradsharding_reducer.masks import FRACTION_BITS, Keystreams, Stream
 from gradsharding_reducer.task import DELTAS, DTYPES
 
@@ -115,7 +117,8 @@ def pair_tensors(
     Raises:
         UpdateError: A file is invalid, or the update does not match the base.
     """
-    start = stored_tensors(locate(base, safetensors).headers)
+    located = locate(base, safetensors)
+    start = stored_tensors(located.headers)
     content = None
     given: Iterable[spans.Tensor]
     if isinstance(update, Path):
@@ -139,10 +142,25 @@ def pair_tensors(
     deltas = set(found) if is_delta else set()
     found |= carried_tensors(wanted, found)
     check_fit(found, wanted, ())
+    if needs_equal_identifiers(located.metadata):
+        for name, tensor in wanted.items():
+            if is_identifier(name, tensor.dtype):
+                _check_identifiers(found[name], tensor)
     return [
         TensorToMask(masked, found[masked.name], start[masked.name], masked.name in deltas)
         for masked in layout
     ]
+
+
+def _check_identifiers(own: spans.Tensor, base: StoredTensor) -> None:
+    """Raise UpdateError if they differ. The round sees only their sum, so it cannot compare them."""
+    for values, start in zip(spans.split(own), spans.split(base), strict=True):
+        if spans.plain_data(values).tobytes() != spans.plain_data(start).tobytes():
+            raise UpdateError(
+                f"tensor {quoted(base.name)} differs from that of the round's model, and labels or "
+                "indices cannot be averaged: send the model's values, or ask the series' owner to "
+                "start again and exclude it in spec.updates.tensors"
+            )
 
 
 def write_masked(

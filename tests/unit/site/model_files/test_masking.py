@@ -75,7 +75,7 @@ def test_weights_become_deltas_and_statistics_and_integers_stay_absolute(words):
 @pytest.mark.parametrize("snapshot", [False, True])
 def test_tensors_in_memory_give_the_same_masked_file(tmp_path, snapshot):
     large = np.random.default_rng(0).random((600, 601), np.float32)
-    base = {**BASE, "large": large, "counts": np.arange(300_000)}
+    base = {**BASE, "large": large, "counts": np.arange(300_000), "ids": np.arange(300_000)}
     trained = {**base, "large": large[::-1] / 2, "bn.running_var": f32(9)}
     start, file = tmp_path / "base.safetensors", tmp_path / "update.safetensors"
     save_file(base, start)
@@ -97,6 +97,24 @@ def test_trainer_that_writes_deltas_gives_the_same_words(words, mark, holds_delt
 def test_update_needs_only_the_masked_tensors(words):
     found = words({"w": f32(2, 2)}, BASE, is_selected=("w", "flag").__contains__)
     assert found == {"w": [DELTA, 0]}
+
+
+def test_identifiers_must_equal_those_of_the_base(words):
+    base = {"classes_": np.array([0, 3])}
+    assert words(base, base) == {"classes_": [0, 9]}
+    with pytest.raises(UpdateError, match="'classes_' differs"):
+        words({"classes_": np.array([0, 9])}, base)
+
+
+def test_only_a_series_that_has_averaged_identifiers_takes_others(tmp_path):
+    files = tmp_path / "update.safetensors", tmp_path / "base.safetensors"
+    save_file({"ids": np.array([9])}, files[0])
+    save_file({"ids": np.array([6])}, files[1], {"gradsharding.plan": "round-6"})
+    assert len(pair_tensors(*files, DeltaRules(None))) == 1
+    marked = {"gradsharding.plan": "round-6", "gradsharding.identifiers": "equal"}
+    save_file({"ids": np.array([6])}, files[1], marked)
+    with pytest.raises(UpdateError, match="'ids' differs"):
+        pair_tensors(*files, DeltaRules(None))
 
 
 def test_infinities_shared_with_the_base_are_unchanged(words):

@@ -17,6 +17,9 @@ from gradsharding._coordinator.rounds.reading.candidates import read_meaning
 from gradsharding._coordinator.rounds.reading.collected import Rejection, Update
 from gradsharding._coordinator.rounds.reading.samples import Sample, Sampler
 from gradsharding._coordinator.rounds.reading.update_reader import OpenedModel, UpdateReader
+from gradsharding._shared.documents.keys import MANIFEST_SUFFIX
+from gradsharding._shared.documents.manifest import Manifest
+from gradsharding._shared.documents.shapes import DocumentError
 from gradsharding._shared.store import Bucket
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ModelWarning, ObjectGone, StoreRefused, UpdateError
@@ -33,6 +36,7 @@ from gradsharding.formats import (
 from gradsharding.formats.differences import lacking, unrelated
 from gradsharding.formats.metadata.content import is_marked_deltas
 from gradsharding.formats.metadata.encoding import not_a_model
+from gradsharding.formats.metadata.identifiers import needs_equal_identifiers
 from gradsharding.formats.metadata.num_examples import PLAN_TAG
 from gradsharding.formats.model_config import (
     CONFIG_FILES,
@@ -41,6 +45,7 @@ from gradsharding.formats.model_config import (
     marked_meaning,
     misfit,
 )
+from gradsharding.formats.tensor_roles import is_identifier
 
 
 class ExpectedModel:
@@ -186,6 +191,24 @@ class ExpectedModel:
     def plan(self) -> str | None:
         """The tag of the plan that wrote the model, if a round did."""
         return None if self.header is None else self.header.metadata.get(PLAN_TAG)
+
+    @cached_property
+    def only_update(self) -> str | None:
+        """The key of the update from which a round made the model, if it used no other."""
+        if self._opened is None:
+            return None
+        try:
+            body = self._bucket.get(self._opened.reader.key + MANIFEST_SUFFIX)
+            used = [] if body is None else Manifest.from_json(body).participants
+        except StoreRefused, DocumentError:
+            return None
+        return used[0].key if len(used) == 1 else None
+
+    def compares_identifiers(self, layout: TensorLayout) -> bool:
+        """Check whether the layout has integer labels or indices, which must be equal."""
+        if not any(is_identifier(tensor.name, tensor.dtype) for tensor in layout.tensors):
+            return False
+        return self.header is None or needs_equal_identifiers(self.header.metadata)
 
     def _selected(self, header: UpdateHeader) -> Sequence[TensorEntry]:
         return header.tensors if self._selection is None else self._selection.of(header.tensors)

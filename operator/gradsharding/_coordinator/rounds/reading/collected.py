@@ -134,6 +134,8 @@ class Collected:
     """The ETag of every listed object, by key. Empty if the round has no list of members."""
     model_metadata: Mapping[str, str] = field(default_factory=dict)
     """The ``passthrough`` metadata of ``updates.model``, if it is readable."""
+    compares_identifiers: bool = False
+    """Whether the layout has integer labels or indices, which must be equal."""
 
     @property
     def notices(self) -> list[Rejection]:

@@ -38,6 +38,11 @@ class UpdateReader:
         self._bucket = bucket
         self._objects = tuple(objects)
 
+    @property
+    def key(self) -> str:
+        """The key of the first object."""
+        return self._objects[0].key
+
     def header(
         self,
         number: int,

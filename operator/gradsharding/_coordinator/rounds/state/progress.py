@@ -41,8 +41,8 @@ because a record could contain an equal value."""
 
 REMEDY = "keep quantized weights frozen and train adapters, or dequantize them before saving"
 IDENTIFIER_REMEDY = (
-    "give all sites the same labels or indices, leave the tensor out with --exclude or "
-    "spec.updates.tensors, or rename it if it holds counts"
+    "give all sites and the initial model the same labels or indices, or start again and leave the "
+    "tensor out with --exclude or spec.updates.tensors, or rename it if it holds counts"
 )
 
 

@@ -280,7 +280,7 @@ def test_the_output_keeps_a_tie_that_every_update_states(bucket):
         own = {"decoder.weight": "weight"} if name == "east" else {}
         put(bucket, name, words_of(name), {MASKED: f"signed by {name}"} | tie | own)
     metadata = planned(bucket, secure_spec()).metadata
-    assert metadata == {"format": "pt", "license": "mit"} | tie
+    assert metadata == {"format": "pt", "license": "mit", "gradsharding.identifiers": "equal"} | tie
 
 
 @pytest.mark.parametrize("method", [soak("FedAvg"), "FedAdam"])

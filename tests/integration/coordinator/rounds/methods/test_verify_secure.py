@@ -34,7 +34,7 @@ def model(seed):
         "empty": np.zeros((0, 3), np.float32),
         "frozen": np.ones(50, np.float32),
         "half": random.random(901).astype(np.float16),
-        "ids": random.integers(-100, 100, 501).astype(np.int8),
+        "counts": random.integers(-100, 100, 501).astype(np.int8),
         "layer.bias": random.random(7, np.float32),
         "layer.weight": random.random((41, 103), np.float32),
         "mask": np.array([True, False, True]),
@@ -132,7 +132,7 @@ def test_verified_output_is_the_survivors_mean(bucket, secure_round):
         np.testing.assert_allclose(output_tensors(bucket)[name], mean, rtol=1e-6, atol=1e-7)
 
 
-@pytest.mark.parametrize("name", ["layer.weight", "bn.running_mean", "ids", "mask", "frozen"])
+@pytest.mark.parametrize("name", ["layer.weight", "bn.running_mean", "counts", "mask", "frozen"])
 def test_changed_output_is_a_difference(bucket, secure_round, name):
     secure_round()
     flip(bucket, OUTPUT, name)

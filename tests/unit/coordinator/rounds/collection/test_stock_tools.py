@@ -7,7 +7,16 @@ import numpy as np
 import pytest
 import safetensors.numpy
 from support import role_models
-from support.round_kit import OUTPUT, PREFIX, document, make_round, output_tensors, run, spec
+from support.round_kit import (
+    OUTPUT,
+    PREFIX,
+    document,
+    make_round,
+    output_tensors,
+    run,
+    spec,
+    upload,
+)
 
 from gradsharding._coordinator.rounds.collection.collect import Collector, closing_count
 from gradsharding._tools.verification.verify import verify
@@ -53,6 +62,24 @@ def test_output_with_a_count_of_its_own_is_accepted(bucket, metadata, on_object,
 
 
 @pytest.mark.parametrize(
+    ("earlier", "accepted"), [(["north"], ["north"]), (["north", "south"], [])]
+)
+def test_total_counts_only_for_the_site_that_made_the_model_alone(
+    bucket, platform, earlier, accepted
+):
+    for name in earlier:
+        upload(bucket, f"{name}.safetensors", {"w": np.ones(4, "f4")}, 100, prefix="9/")
+    first = spec(updates_prefix="9/", updates_minCount=1, updates_maxCount=len(earlier))
+    assert run(make_round(bucket, spec=first), platform).succeeded
+    for name in ("north", "south"):
+        bucket.put(f"10/{name}.safetensors", bucket.get(OUTPUT))
+    second = spec(updates_prefix="10/", updates_model={"key": OUTPUT}, output_key=MODEL)
+    found = Collector.of(bucket, second).collect().accepted
+    weights = {entry.update.key: entry.weight for entry in found}
+    assert weights == {f"10/{name}.safetensors": 100 for name in accepted}
+
+
+@pytest.mark.parametrize(
     ("metadata", "on_object"),
     [({"num_examples": "0"}, None), ({"num_examples": "0.0"}, None), (None, {"num-examples": "0"})],
 )
@@ -84,10 +111,10 @@ def test_rejection_names_the_format(bucket, magic, named):
     assert named in collect(bucket).rejected[0].reason
 
 
-def aggregate(bucket, platform, name, rows, dtype="i8"):
+def aggregate(bucket, platform, name, rows, dtype="i8", **changes):
     for site, row in enumerate(rows):
         put(bucket, f"site-{site}", COUNTED, **{name: np.array(row, dtype)})
-    settings = spec(updates_minCount=2, updates_maxCount=len(rows))
+    settings = spec(updates_minCount=2, updates_maxCount=len(rows), **changes)
     return run(make_round(bucket, spec=settings), platform)
 
 
@@ -97,6 +124,21 @@ def test_minority_with_other_identifiers_is_excluded(bucket, platform, name):
     assert output_tensors(bucket)[name].tolist() == [0, 3]
     assert "has identifiers that differ" in json.dumps(document(bucket))
     verify(bucket, bucket, OUTPUT)
+
+
+def test_next_round_compares_identifiers_too(bucket, platform):
+    assert aggregate(bucket, platform, "ids", [[3], [3]]).succeeded
+    following = {"updates_model": {"key": OUTPUT}, "output_key": MODEL}
+    ended = aggregate(bucket, platform, "ids", [[3], [9]], **following)
+    assert ended.reason is Reason.QUANTIZED_DISAGREES
+
+
+def test_series_that_has_averaged_its_identifiers_goes_on(bucket, platform):
+    model = {"w": np.ones(4, "f4"), "ids": np.array([6])}
+    bucket.put(MODEL, safetensors.numpy.save(model, DOWNLOADED))
+    assert aggregate(bucket, platform, "ids", [[3], [9]], updates_model={"key": MODEL}).succeeded
+    following = {"updates_model": {"key": OUTPUT}, "output_key": "models/8.safetensors"}
+    assert aggregate(bucket, platform, "ids", [[3], [9]], **following).succeeded
 
 
 def test_round_with_noise_keeps_the_identifiers_of_the_base(bucket, platform):
