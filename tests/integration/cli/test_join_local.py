@@ -365,6 +365,19 @@ def test_series_that_is_created_again_in_round_1_gets_no_old_values(start, befor
     np.testing.assert_equal(series.seen(1)["b"], head(1) if is_kept else initial_tensors()["b"])
 
 
+@pytest.mark.parametrize(("instance", "is_kept"), [("continued-new", True), ("new", False)])
+def test_new_instance_in_a_later_round_keeps_values_only_as_a_continuation(
+    start, instance, is_kept
+):
+    series = start()
+    series.join(until=2)
+    series.publish(instance=instance)
+
+    series.join(until=3)
+
+    assert np.array_equal(series.seen(2).get("b"), head(1)) == is_kept
+
+
 def test_update_with_a_split_tie_is_not_sent_even_after_a_restart(start):
     series = start()
     series.prepare(1, {"b": "w"}, b=trained(1)["w"].copy())

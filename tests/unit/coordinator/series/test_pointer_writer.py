@@ -188,5 +188,12 @@ def test_series_that_is_created_again_has_another_instance(bucket, is_pointer_de
     assert instance_after(bucket, COLLECTING, 1) not in (first, None)
 
 
+@pytest.mark.parametrize("first", [1, 5])
+def test_instance_marks_a_continuation(bucket, first):
+    parsed = parse_series(series(firstRound=first))
+    pointer = write_pointer(bucket, parsed, COLLECTING, first, collecting=parsed.round(first, None))
+    assert pointer.instance.startswith("continued-") == (first > 1)
+
+
 def test_pointer_that_is_lost_in_a_later_round_announces_no_new_series(bucket):
     assert instance_after(bucket, COLLECTING, 2) is None
