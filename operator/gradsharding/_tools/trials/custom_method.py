@@ -52,14 +52,14 @@ def with_method(job: Job, method: object) -> Job:
 
 
 def check_edit(job: Job, folder: TrialFolder, runtime: Runtime, on_event: OnEvent) -> None:
-    """Raise UsageError if the function has changed, unless it had failed: then adopt the fix."""
+    """Adopt a changed function if it had failed or the trial starts afresh, or raise UsageError."""
     series = read_series(folder.series)
     given = job.series.custom
     pinned = _function_of(series)
     if given is None or pinned is None or given.sha256 == pinned.sha256:
         return
     last = execute_report(series, runtime).latest
-    if last.reason != Reason.CUSTOM_METHOD_FAILED:
+    if job.resumes and last.reason != Reason.CUSTOM_METHOD_FAILED:
         try:
             check_line_ends(pinned, Path(given.file), job.method_source)
         except MethodUnavailable as error:

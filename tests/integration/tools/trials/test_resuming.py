@@ -10,6 +10,8 @@ from gradsharding.trials import TrialFailed, simulate
 
 pytestmark = pytest.mark.server
 
+METHOD = "def scaled(deltas): return {factor} * deltas.mean(axis=0)"
+
 
 def run(directory, step=1, failing=None, **options):
     """Each site counts its calls in its directory, as an optimizer does, and adds that many steps.
@@ -96,6 +98,18 @@ def test_trial_whose_only_round_has_failed_starts_afresh(tmp_path):
         run(tmp_path, step=float("nan"))
 
     assert [row["state"] for row in run(tmp_path).history] == ["Initial", "Succeeded"]
+
+
+def test_trial_that_starts_afresh_takes_an_edited_method(tmp_path):
+    method = tmp_path / "scaled.py"
+    method.write_text(METHOD.format(factor=2))
+    with pytest.raises(TrialFailed, match="no data"):
+        run(tmp_path / "trial", failing=1, method=method)
+    method.write_text(METHOD.format(factor=3))
+
+    run(tmp_path / "trial", method=method)
+
+    assert final(tmp_path / "trial") == 3
 
 
 def test_scores_of_a_trial_without_rounds_are_results(tmp_path):
