@@ -37,14 +37,16 @@ def train(weights, site):
 """
 
 ANNOTATED = """
-import xml
+import threading, xml
 from annotationlib import Format, get_annotations
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, get_type_hints
 
 if TYPE_CHECKING:
     import xml.checked_only
     from checked_only import Weights
+
+unused_and_not_picklable = threading.Lock()
 
 class Settings:
     rate: float = 0.5
@@ -54,6 +56,10 @@ class Batch:
     weights: Weights
     size: int = 3
 
+@dataclass
+class Node:
+    parent: Node | None = None
+
 class Pair(NamedTuple):
     weights: Weights
     count: int
@@ -62,6 +68,7 @@ def train(weights: Weights, site: xml.checked_only.Site) -> Weights:
     assert get_annotations(Settings) == {"rate": float}
     assert get_annotations(Batch, format=Format.STRING) == {"weights": "Weights", "size": "int"}
     assert [field.name for field in fields(Batch)] == ["weights", "size"]
+    assert get_type_hints(Node) == {"parent": Node | None}
     return Pair({"w": weights["w"] + Settings.rate * Batch(weights).size}, 1)
 """
 
