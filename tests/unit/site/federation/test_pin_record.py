@@ -1,5 +1,6 @@
 """Once a site has pinned a roster, nothing sends a plain update with its invitation."""
 
+import errno
 import json
 import os
 import shutil
@@ -143,6 +144,22 @@ def test_pin_that_cannot_be_recorded_causes_a_warning(series, caplog):
         assert "cannot be recorded" in caplog.text
         with pytest.raises(UpdateError, match=PINNED):
             upload(initial_tensors(1), site.access, update_key(1), num_examples=1)
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_closed_user_folder_neither_stops_a_site_nor_hides_its_pin(series, monkeypatch, is_pinned):
+    if is_pinned:
+        pin(series).close()
+    lstat = os.lstat
+
+    def denying(path, **options):  # a folder's mode would not stop root
+        if Path(path).is_relative_to(series.folder / "user"):
+            raise PermissionError(errno.EACCES, "Permission denied", str(path))
+        return lstat(path, **options)
+
+    monkeypatch.setattr(os, "lstat", denying)
+    assert upload_command(series) == (2 if is_pinned else 0)
+    assert has_update(series) is not is_pinned
 
 
 def test_deleting_the_named_files_undoes_the_record(series):

@@ -83,6 +83,7 @@ class PinRecord:
         names = self._names_of_invitation() + self._names_of_file()
         folders = [*self._user_folders, *self._state_dirs]
         paths = self._beside() + [folder / name for folder in folders for name in names]
+        # A closed folder holds no pin: plain sites often run with another user's HOME, as in Docker.
         return [path for path in dict.fromkeys(paths) if os.path.lexists(path)]
 
     def _beside(self) -> list[Path]:
