@@ -18,7 +18,7 @@ from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.content import CONTENT
 from gradsharding.formats.metadata.pooling import POOLING_CONFIG, pooling_of
 from gradsharding.formats.model_config import CONFIG_FILES
-from gradsharding.formats.resemblance import resemblance
+from gradsharding.formats.resemblance import MIN_ELEMENTS, resemblance
 from gradsharding.formats.tensor_roles import quantized, statistics
 from gradsharding.formats.vocabulary import TOKENIZER_FILES, Vocabulary, clashes, read_vocabulary
 from gradsharding_reducer.task import DELTAS, WEIGHTS
@@ -197,7 +197,10 @@ def _resembling(models: Sequence[StoredModel], base: StoredModel) -> Iterator[St
     # Deltas hold the scales of quantized weights as plain values.
     plain = quantized(tensor[:3] for tensor in base.header.tensors)
     skipped = statistics(base.tensors()).union(plain)
-    expected = _samples(base, [name for name in base.tensors() if name not in skipped])
+    tensors = [tensor for tensor in base.tensors().values() if tensor.name not in skipped]
+    # One counter could outweigh all weights, and its delta may well equal its value.
+    large = [tensor for tensor in tensors if math.prod(tensor.shape) >= MIN_ELEMENTS]
+    expected = _samples(base, [tensor.name for tensor in large or tensors])
     is_varied = sum(np.unique(sample).size for sample in expected.values()) >= _MIN_DISTINCT_VALUES
     for model in models:
         if not is_varied and model.files.keys().isdisjoint(CONFIG_FILES):

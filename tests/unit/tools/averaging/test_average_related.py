@@ -215,6 +215,14 @@ def test_unmarked_delta_in_a_model_folder_is_added():
     assert np.array_equal(output()[EMBEDDING], normal(0) + normal(1) / 10)
 
 
+def test_delta_of_a_counter_that_doubles_is_no_sign_of_weights():
+    seen = {"tokens_seen": np.array([1e6], "f4")}
+    base = folder("base", {EMBEDDING: normal(0), "head": normal(2)} | seen)
+    delta = folder("d", {EMBEDDING: normal(1) / 10, "head": normal(3) / 10} | seen)
+    sdk.average([delta], "out", base=base)
+    assert np.array_equal(output()[EMBEDDING], normal(0) + normal(1) / 10)
+
+
 def tied(value, *copies):
     return {"norm.weight": np.full(3, value, "f4")} | {
         name: np.full((4, 64), value, "f4") for name in (EMBEDDING, *copies)
