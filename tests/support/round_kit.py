@@ -172,12 +172,14 @@ def assert_mean(bucket, updates, key=OUTPUT):
 
 
 def keys_under(bucket, prefix):
-    """List keys, apart from the shared view that accompanies the manifest of a single round."""
+    """List keys, apart from the views that accompany a manifest."""
     keys = {info.key for info in bucket.list(prefix)}
-    committed = [
-        key.removesuffix(".manifest.json") for key in keys if key.endswith(".manifest.json")
-    ]
-    return sorted(keys - {f"{key}.views/.view" for key in committed})
+    views = tuple(
+        key.removesuffix(".manifest.json") + ".views/"
+        for key in keys
+        if key.endswith(".manifest.json")
+    )
+    return sorted(key for key in keys if not (key.startswith(views) and key.endswith(".view")))
 
 
 def document(bucket, key=OUTPUT + ".manifest.json"):

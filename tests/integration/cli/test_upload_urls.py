@@ -255,4 +255,34 @@ def test_url_file_gets_the_model_and_its_outcome(
         status, out, err = command(*line, "--wait", "5", "--json")
         assert (status, json.loads(out)["checked"]) == (0, "sha256"), err
         codes = [warning["code"] for warning in json.loads(out)["warnings"]]
-        assert codes == (["UpdateLeftOut"] if name == "a" and not is_emptied else [])
+        assert codes == (["UpdateLeftOut"] if name == "a" else [])
+
+    # The site fixes its update, and the round runs again beside the views of the first run.
+    bucket.delete(["r/7/model.safetensors", "r/7/model.safetensors.manifest.json"])
+    bucket.put("r/7/updates/a.safetensors", update.read_bytes())
+    status, _, err = command("run", round_file, "--no-wait")
+    assert status == 0, err
+    line = ("download", "--urls", str(tmp_path / "a.json"), str(tmp_path / "again"))
+    status, out, err = command(*line, "--wait", "5", "--json")
+    assert status == 0, err
+    assert (json.loads(out)["checked"], json.loads(out)["warnings"]) == ("sha256", [])
+
+
+def test_output_of_a_group_is_the_only_update_that_its_parent_finds(
+    bucket, command, round_file, update
+):
+    parent = json.loads(Path(round_file).read_text())
+    parent["spec"]["updates"]["prefix"] = "r/8/updates/"
+    parent["spec"]["output"]["key"] = "r/8/model.safetensors"
+    group = json.loads(Path(round_file).read_text())
+    group["spec"]["output"]["key"] = "r/8/updates/group.safetensors"
+    for key in ("7/updates/a", "7/updates/b", "8/updates/c"):
+        bucket.put(f"r/{key}.safetensors", update.read_bytes())
+    bucket.put("r/7/updates/d.safetensors", b"not a model")
+    for document in (group, parent):
+        Path(round_file).write_text(json.dumps(document))
+        status, _, err = command("run", round_file, "--no-wait")
+        assert status == 0, err
+    stored = json.loads(bucket.get("r/8/model.safetensors.manifest.json"))
+    assert (len(stored["participants"]), stored["rejected"]) == (2, [])
+    assert "warnings" not in stored

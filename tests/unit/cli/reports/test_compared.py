@@ -127,4 +127,5 @@ def test_estimate_of_a_series_includes_the_record_of_its_members(bucket, names, 
     wanted = spec(function=LAMBDA, aggregation=clipped, updates_content="Deltas", **members)
     alone = preview(wanted, bucket, bucket)["estimate"]
     in_series = preview(wanted, bucket, bucket, number=1)["estimate"]
-    assert in_series["puts"] - alone["puts"] == records
+    shared_views = 1  # only a single round writes one
+    assert in_series["puts"] - alone["puts"] == records - shared_views

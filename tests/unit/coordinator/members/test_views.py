@@ -24,7 +24,7 @@ from gradsharding._coordinator.rounds.views import (
 )
 from gradsharding._shared.documents.manifest import Manifest
 from gradsharding.api.pointer import Pointer
-from gradsharding.errors import ResourceError, StoreUnreachable
+from gradsharding.errors import ResourceError, StoreRefused, StoreUnreachable
 
 NAMES = ("north", "south", "outcome", "absent")
 SPEC = series(NAMES, rounds=20)
@@ -87,8 +87,8 @@ def test_member_reads_nothing_of_the_other_updates(world, is_invited_later):
             assert rows == [row for row in getattr(whole, listed) if row.key == own]
 
 
-@pytest.mark.parametrize(("is_in_series", "names"), [(False, [ANYONE]), (True, [])])
-def test_without_readers_only_a_single_round_writes_the_shared_view(world, is_in_series, names):
+@pytest.mark.parametrize(("is_in_series", "names"), [(False, [ANYONE, "west"]), (True, [])])
+def test_without_readers_only_a_single_round_writes_views(world, is_in_series, names):
     aggregate_sites(world.bucket, keeps_result=is_in_series)
     views = [info.key for info in world.bucket.list(OUTPUT + ".views/")]
     assert views == [view_key(OUTPUT, name) for name in names]
@@ -101,7 +101,24 @@ def aggregate_sites(bucket, **options):
     bucket.put(f"{PREFIX}west.safetensors", b"not a model")
     clock = Clock()
     round_ = make_round(bucket, "uid", clock, started=clock.now - 3600, **options)
-    run(round_, InlinePlatform(bucket.origin))
+    return run(round_, InlinePlatform(bucket.origin))
+
+
+def test_shared_view_reveals_no_update(world):
+    aggregate_sites(world.bucket)
+    body = world.bucket.get(view_key(OUTPUT, ANYONE))
+    for name in ("north", "south", "west"):
+        assert name.encode() not in body
+        assert world.bucket.etag(f"{PREFIX}{name}.safetensors").strip('"').encode() not in body
+
+
+def test_round_needs_no_permission_for_views_that_nobody_asked_for(world):
+    def deny(operation, key):
+        if operation == "put" and ".views/" in key:
+            raise StoreRefused("access is denied", "AccessDenied")
+
+    world.store.before = deny
+    assert aggregate_sites(world.bucket).succeeded
 
 
 def test_shared_view_is_written_after_a_crash_beside_the_manifest(world):
@@ -145,6 +162,19 @@ def test_retention_deletes_the_views_of_a_pruned_model(world):
     session.maintain()
     has_views = [any(world.bucket.list(f"{model_key(number)}.views/")) for number in (1, 2, 3)]
     assert has_views == [False, True, True]
+
+
+@pytest.mark.parametrize(("staleness", "has_views"), [(1, False), (2, True)])
+def test_views_outlast_their_model_only_if_late_updates_need_them(world, staleness, has_views):
+    spec = series(NAMES, retention={"rounds": 2}, lateUpdates={"maxStaleness": staleness})
+    session = opened(world, spec)
+    for number in range(1, 5):
+        world.commit(session)
+        world.bucket.put(view_key(model_key(number), "north"), b"{}")
+        world.open(session)
+    session.maintain()
+    assert world.bucket.stat(model_key(1)) is None
+    assert any(world.bucket.list(f"{model_key(1)}.views/")) == has_views
 
 
 def test_restarted_runner_writes_only_missing_views(world):

@@ -158,6 +158,8 @@ class Work:
     """Whether the time lasts until the sites of a series hold the output."""
     writes_site_record: bool = False
     """Whether the round stores each member's values."""
+    shares_view: bool = False
+    """Whether the round writes the shared view of its manifest."""
     samples: int = 0
     """The number of reads with which the coordinator samples the updates and the base."""
     decoded: Mapping[str, int] = field(default_factory=dict, hash=False)
@@ -267,7 +269,7 @@ def effort(work: Work, memory_mib: int, shards: int, concurrency: int, rates: Ra
         (1, repeated_checks(max(0, outputs - 1))),
         (work.base_objects if outputs else 0, BEFORE),
         (0 if outputs else len(loads), SHARD),
-        (int(work.writes_site_record), Requests(0, 1)),
+        (work.writes_site_record + work.shares_view, Requests(0, 1)),
         (1, Requests(work.samples, 0)),
     )
     update_bytes = work.update_bytes or work.size + work.header_bytes

@@ -51,6 +51,7 @@ def workload(plan: Plan, timeout_seconds: int, tuning: Tuning, *, in_series: boo
         patch_bytes=sizes.download if sizes and sizes.is_patch else 0,
         opens_next_round=opens_next_round,
         writes_site_record=opens_next_round and plan.allows_site_record,
+        shares_view=not (in_series or plan.measuring or plan.files),
         samples=0 if plan.measuring else _sample_reads(plan),
         decoded=_decoded_values(plan),
         quantized=_quantized_values(plan.patch_layout.spans if plan.patch_layout else ()),

@@ -128,6 +128,7 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
     are derived from what was written, with the planner's constants for clients, readers and the
     operator. The total is priced for both x86_64 and arm64, and excludes ``usd_egress``.
     A round that is ending adds ``wakes`` to its document: the billed milliseconds of each.
+    It adds ``shares_view`` if it writes the shared view.
     """
     # An attempt known only from its shard record has no platform, but a round uses only one.
     ran = [
@@ -168,6 +169,7 @@ def measured_cost(document: Mapping[str, Any]) -> dict[str, Any] | None:
     )
     operator = total(
         (1, ROUND),
+        (int(document.get("shares_view", False)), Requests(0, 1)),
         (len(earlier), MEASURING),
         (sum(revision in earlier for revision, _ in shards), SHARD),
         (before, BEFORE),

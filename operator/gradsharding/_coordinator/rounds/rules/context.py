@@ -120,9 +120,12 @@ def all_calls(context: Context, observation: Observation, plan: Plan) -> tuple[A
     return all_attempts([*stored, *observation.calls.attempts], results)
 
 
-def price_with_wakes(context: Context, observation: Observation) -> Price:
-    """Return the round's pricing, with the wakes that no manifest lists."""
-    return lambda document: context.price({**document, "wakes": observation.calls.wakes})
+def price_with_wakes(
+    context: Context, observation: Observation, *, shares_view: bool = False
+) -> Price:
+    """Return the round's pricing, with the wakes and the shared view that no manifest lists."""
+    unlisted = {"wakes": observation.calls.wakes, "shares_view": shares_view}
+    return lambda document: context.price({**document, **unlisted})
 
 
 def fail(

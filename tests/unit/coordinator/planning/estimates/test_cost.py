@@ -221,13 +221,13 @@ def test_request_counts_match_real_round(clients, shards):
             make_round(bucket, spec=wanted), InlinePlatform(store.origin), pauses=AT_ONCE
         )
         made = finished.document
-    work = Work(made["output"]["bytes"] - 400, 400, clients, 300, readers=0)
+    work = Work(made["output"]["bytes"] - 400, 400, clients, 300, readers=0, shares_view=True)
     found = effort(work, 128, shards, 1, RATES)
     gets = sum(seen[op] for op in ("get", "stat", "read", "read_first", "http GET"))
     puts = seen.total() - gets - seen["delete"]
     assert found.shards == len(made["plan"]["shards"]) == shards
     assert found.gets + clients == pytest.approx(gets, abs=1)  # each has one tensor to sample
-    assert found.puts - clients == puts - 1  # estimates count no views, such as the shared one
+    assert found.puts - clients == puts
 
 
 # Advice
