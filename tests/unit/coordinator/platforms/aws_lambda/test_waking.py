@@ -41,15 +41,15 @@ class Account:
 
     def send(self):
         self.sent += 1
-        return asyncio.ensure_future(self._run())
+        return asyncio.ensure_future(self.run(self.seconds))
 
-    async def _run(self):
+    async def run(self, seconds):
         if self.running == self.quota:
             await asyncio.sleep(ROUND_TRIP)
             raise Throttled
         self.running += 1
         self.most = max(self.most, self.running)
-        await asyncio.sleep(self.seconds)
+        await asyncio.sleep(seconds)
         self.running -= 1
 
     async def wake(self, count, function="f"):
@@ -108,12 +108,36 @@ def test_work_ends_a_wake_and_waits_only_for_those_in_flight(seconds, delay):
         await asyncio.sleep(0.01)
         sent = account.sent
         arrived = account.clock()
-        async with account.gate.working("another round's"):
+        async with account.gate.working("another round's", lambda: None):
             assert account.clock() - arrived == pytest.approx(delay, abs=0.01)
             await waking
             await asyncio.sleep(1000)
             await account.wake(128)
         assert account.sent == sent
+
+    virtually(scenario)
+
+
+def test_slow_wakes_under_a_quota_delay_the_shards_only_by_their_own_length():
+    cold_start = LONGEST_WAIT_SECONDS + 1
+    shard_seconds = 5
+    backoff = 0.5
+
+    async def shard(account, platform):
+        while True:
+            try:
+                async with platform.turn("round"):
+                    return await account.run(shard_seconds)
+            except Throttled:
+                await asyncio.sleep(backoff)
+
+    async def scenario():
+        account = Account(cold_start, quota=10)
+        platform = LambdaPlatform("f", wakes=account.gate)
+        await account.wake(9)
+        began = account.clock()
+        await asyncio.gather(*(shard(account, platform) for _ in range(9)))
+        assert account.clock() - began <= cold_start + shard_seconds
 
     virtually(scenario)
 
