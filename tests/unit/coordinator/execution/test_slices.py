@@ -21,6 +21,7 @@ from support.round_kit import (
     spec,
     tensors,
     upload,
+    upload_checkpoint,
 )
 from support.sliced_rounds import ON_LAMBDA, BilledPlatform, is_join, is_slice
 
@@ -105,6 +106,23 @@ def test_bits_equal_those_of_whole_shards(bucket, store, changes):
     assert len(manifest["attempts"]) == len(platform.tasks)
     assert "slices" not in document(bucket, "whole.safetensors.manifest.json")
     assert not keys_under(bucket, FOLDER)
+
+
+def test_split_output_is_sliced_and_excludes_differing_quantized_weights(bucket, store):
+    """Only a slice compares those weights. A join would not notice that they differ."""
+    for seed in range(3):
+        quantized = np.arange(3001).astype(np.uint8)
+        quantized[-1] += seed == 2
+        upload_checkpoint(bucket, str(seed), mixed(seed) | {"d.qweight": quantized})
+    index = "round/model/model.safetensors.index.json"
+    round_ = sliced_round(bucket, output_key=index, output_split="AsUpdates")
+    platform = BilledPlatform(store.origin)
+    manifest = run(round_, platform).document
+    (excluded,) = manifest["excluded"]
+    assert excluded["key"].startswith("round/updates/2/")
+    joins = [task for task in platform.tasks if is_join(task) and task.revision == 2]
+    assert len(joins) == len(manifest["plan"]["shards"])
+    assert verify(bucket, bucket, index).difference is None
 
 
 def test_summary_counts_slices_beside_shards(bucket, store, caplog):
