@@ -81,7 +81,7 @@ def count(store: LinkingStore, layout: Layout, sites: int, folder: Path) -> dict
     marks = []
     with ThreadPoolExecutor(sites) as pool:
         joined = [pool.submit(take_part, folder / f"{name}.json", updates) for name in names]
-        sdk.run_series(series, on_round=lambda _: marks.append(store.traffic(BUCKET)))
+        sdk.run_series(series, on_round=lambda _: marks.append(store.traffic_so_far()))
         for site in joined:
             site.result()
     traffic = marks[-2].since(marks[0])

@@ -49,6 +49,10 @@ class LinkingStore(MeasuredStore):
         shutil.rmtree(self.objects / prefix, ignore_errors=True)
 
     def _counters(self, bucket: str) -> Traffic:  # noqa: ARG002 - there is only one
+        return self.traffic_so_far()
+
+    def traffic_so_far(self) -> Traffic:
+        """Return the counters at once. ``traffic`` would wait until all clients pause."""
         url = f"{self.server.endpoint}/minio/metrics/v3/api/requests"
         with urllib.request.urlopen(url, timeout=10) as response:
             return parse_requests(response.read().decode())

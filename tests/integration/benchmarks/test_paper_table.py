@@ -8,12 +8,12 @@ import pytest
 from analysis import table_rows
 from analysis.table_cells import IN_TURNS, MODELS, SAMPLE, Cell, RepeatedUpdates, baseline_sizes
 from harness import layouts
-from harness.backend import CallCost, critical_path
+from harness.backend import BUCKET, CallCost, critical_path
 from harness.functions import Functions
 from harness.native import Native
 from harness.results import MICRO_RESULTS, read_json, write_json
 from suites.micro.recording import record
-from suites.paper import main, one_shard, site_requests
+from suites.paper import invited_series, main, one_shard, site_requests
 from suites.paper.measure import Bench, Measurement
 from suites.paper.sample import SampledPlatform
 from suites.paper.store import parse_requests, running
@@ -216,6 +216,17 @@ def test_site_moves_a_whole_object_in_one_request_each_way(store, tmp_path):
     small_reads = 4  # The page states this number.
     assert counts["whole"] == {"gets": 1 + small_reads, "puts": 1}
     assert counts["default"] == {"gets": 3 + small_reads, "puts": 2 + 3}
+
+
+def test_round_of_invited_sites_has_its_share_of_the_series_requests(store, tmp_path, monkeypatch):
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_CA_BUNDLE"):
+        monkeypatch.setenv(name, "")  # Restored after the suite has set it.
+    counts = invited_series.count(store, layouts.small(10_000), 2, tmp_path)
+    total = store.traffic(BUCKET)
+    # The total includes the setup, and a busy machine moves some requests to another round.
+    for kind in ("gets", "puts"):
+        share = counts[kind] / getattr(total, kind)
+        assert 0.5 < share * invited_series.ROUNDS < 1.5, kind
 
 
 @pytest.fixture
