@@ -2,6 +2,7 @@
 
 An ETag is an MD5, against which a member could test a guess of another's update. The list is
 therefore stored where only the bucket's credentials can read it, under a name that the pointer has.
+A URL file leads to a list of only its site's ETags, and an access document contains them.
 """
 
 import json
@@ -13,6 +14,11 @@ from gradsharding._shared.documents.shapes import DocumentError, list_of, load, 
 def withheld_key(pointer_key: str, name: str) -> str:
     """Return the key of a list. It is a hidden file, which rounds never copy as a config file."""
     return f"{pointer_key}.unusable/.{name}.json"
+
+
+def own_withheld_key(pointer_key: str, client: str) -> str:
+    """Return the key of a site's own list. It is fixed, because a URL file is signed in advance."""
+    return withheld_key(pointer_key, f"of-{client}")
 
 
 def withheld_json(etags: Sequence[str]) -> bytes:

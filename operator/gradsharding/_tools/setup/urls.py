@@ -300,6 +300,7 @@ def series_scope(
         patches=_patches(specs.values()),
         max_request_bytes=series.max_request_bytes,
         prefixes={spec.output.key: spec.updates.prefix for spec in specs.values()},
+        has_noise=series.has_noise,
     )
     return UrlScope(request, specs[first])
 

@@ -4,6 +4,7 @@ import json
 import time
 import uuid
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 
 import numpy as np
@@ -16,6 +17,9 @@ from support.stepped_series import model_key, update_key
 
 from gradsharding._coordinator.series.access import MemberServices
 from gradsharding._coordinator.series.pointer.writer import PointerWriter
+from gradsharding._tools.session.runtime import Runtime
+from gradsharding._tools.setup.issuing import Issuer
+from gradsharding._tools.setup.urls import series_scope
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import Federation, Store
 
@@ -29,8 +33,8 @@ def noisy_series(bucket):
     return series(NAMES, template=template, pointer={"bucket": bucket.name, "key": POINTER})
 
 
-@pytest.mark.parametrize("is_invited", [True, False], ids=["invitation", "keys"])
-def test_only_the_sites_with_unusable_updates_train_again(seaweedfs, tmp_path, is_invited):
+@pytest.mark.parametrize("access", ["invitation", "URL file", "keys"])
+def test_only_the_sites_with_unusable_updates_train_again(seaweedfs, tmp_path, access):
     bucket = seaweedfs.create_bucket(f"withheld-{uuid.uuid4().hex[:12]}")
     bucket.put(model_key(0), safetensors.numpy.save({"w": np.zeros(4, np.float32)}))
     spec = noisy_series(bucket)
@@ -38,10 +42,14 @@ def test_only_the_sites_with_unusable_updates_train_again(seaweedfs, tmp_path, i
     services = MemberServices(spec, bucket, bucket, bucket)
     invitations = {name: services.invite(name, 3600, False).invitation for name in NAMES}
     store = Store(seaweedfs.endpoint, bucket.name, seaweedfs.access_key, seaweedfs.secret_key)
+    issuer = Issuer(store, timedelta(hours=1))
+    request = series_scope(spec, Runtime()).request
 
     def connect(name):
-        if is_invited:
+        if access == "invitation":
             return Federation(urls=invitations[name], state_dir=tmp_path / name)
+        if access == "URL file":
+            return Federation(urls=issuer.issue(name, request), state_dir=tmp_path / name)
         return Federation(store, POINTER, client=name)
 
     def send(site, value):
@@ -67,5 +75,5 @@ def test_only_the_sites_with_unusable_updates_train_again(seaweedfs, tmp_path, i
         with pytest.raises(TimeoutError):
             south.wait(timeout_seconds=0)
         told = send(north, 0.5).unusable
-        assert told == ((etags["north"],) if is_invited else unusable)
+        assert told == (unusable if access == "keys" else (etags["north"],))
         assert bucket.etag(update_key(1, "north")) != etags["north"]

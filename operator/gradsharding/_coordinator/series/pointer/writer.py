@@ -10,11 +10,11 @@ from __future__ import annotations
 import hashlib
 import logging
 import re
-import secrets
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from gradsharding._shared.documents.withheld import parse_withheld, withheld_json, withheld_key
+from gradsharding._coordinator.series.pointer.withholding import withhold
+from gradsharding._shared.documents.withheld import parse_withheld, withheld_key
 from gradsharding._shared.store.preflight import MINIO_POOLS
 from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.errors import ResourceError, StoreRefused
@@ -30,11 +30,17 @@ MAX_UNEXPLAINED = 4
 
 
 class PointerWriter:
-    """Every method may raise StoreError. ``bucket`` is None for a series without a pointer."""
+    """Every method may raise StoreError. ``bucket`` is None for a series without a pointer.
 
-    def __init__(self, series: SeriesSpec, bucket: Bucket | None) -> None:
+    ``updates`` is the bucket of the updates, if that may differ. Only ``write`` uses it.
+    """
+
+    def __init__(
+        self, series: SeriesSpec, bucket: Bucket | None, updates: Bucket | None = None
+    ) -> None:
         self._series = series
         self._bucket = bucket
+        self._updates = updates
         self.stored: Pointer | None = None
         """The pointer as last read, with the ETags that the stored one withholds."""
         self._etag: str | None = None
@@ -127,9 +133,7 @@ class PointerWriter:
         key = self._series.pointer.key
         published = pointer
         if pointer.unusable and self._series.has_noise:
-            withheld = secrets.token_hex(8)  # a hash of the ETags would confirm a guess too
-            bucket.put(withheld_key(key, withheld), withheld_json(pointer.unusable))
-            published = replace(pointer, unusable=(), withheld=withheld)
+            published = withhold(self._series, pointer, bucket, self._updates or bucket)
         body = published.to_json()
         etag = self._etag
         self.expect(published)

@@ -8,7 +8,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
-from gradsharding._shared.documents.withheld import parse_withheld, withheld_key
+from gradsharding._shared.documents.withheld import own_withheld_key, parse_withheld, withheld_key
 from gradsharding._shared.store.wire.absence import Doubt
 from gradsharding._shared.store.wire.gateway_limits import UploadLimits
 from gradsharding._site.federation.deadline import DeadlineEstimate
@@ -99,7 +99,7 @@ class SeriesAccess:
             self.manifests.clear()
         if response.status == 200:  # a 304 may lack the ETag
             self._cached = response
-        if pointer.withheld is not None and self.store.can_sign:
+        if pointer.withheld is not None:
             pointer = replace(pointer, unusable=self._read_withheld(pointer.withheld))
         if pointer.evaluators and not (pointer.trainers_score or self.is_evaluator(pointer)):
             return replace(pointer, evaluation=None)
@@ -108,7 +108,8 @@ class SeriesAccess:
     def _read_withheld(self, name: str) -> tuple[str, ...]:
         etags = self._withheld.get(name)
         if etags is None:
-            key = withheld_key(self.pointer_key, name)
+            own = own_withheld_key(self.pointer_key, self.client)
+            key = withheld_key(self.pointer_key, name) if self.store.can_sign else own
             response = None
             with IgnoreDenied():
                 response = read_if_exists(self.store, key, f"read {key!r}", limit=MAX_BYTES)

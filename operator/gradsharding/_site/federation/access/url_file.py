@@ -81,6 +81,7 @@ class UrlFileAccess(SeriesAccess):
         # The new file may start after the round that is running.
         both = replace(new, reads=old.reads + new.reads, updates=old.updates + new.updates)
         self.store = self.store.with_urls(both)
+        self._withheld.clear()  # the earlier file may have had no URL for them
         self._adopt(new)
         log.info("read new URLs from %s, up to round %d", self._file, self._last_round)
 
