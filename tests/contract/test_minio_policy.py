@@ -185,6 +185,21 @@ def test_run_does_not_sign_as_root(federation, sign_as_user, on_loopback, monkey
     assert signer(federation) == runner
 
 
+def test_run_with_other_keys_must_reach_the_proxy(federation, sign_as_user, on_loopback):
+    deliver(federation)
+    with header_filter(ENDPOINT, COPY) as proxy, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        unreachable = f"http://127.0.0.1:{closed.getsockname()[1]}"
+        series = study(federation, endpoint=on_loopback, publicEndpoint=proxy)
+        sign_as_user("DenyCopies")
+        sdk.invite(series, "north")
+        runner, _ = sign_as_user("DenyCopies", "gradsharding-runner")
+        with pytest.raises(ResourceError, match=r"store\.publicEndpoint"):
+            sdk.run_series(study(federation, endpoint=on_loopback, publicEndpoint=unreachable))
+        sdk.run_series(series)
+    assert signer(federation) == runner
+
+
 @pytest.mark.parametrize("remedy", ["safe keys", "annotation"])
 def test_operator_does_not_sign_as_root(
     federation, sign_as_user, on_loopback, monkeypatch, tmp_path, remedy

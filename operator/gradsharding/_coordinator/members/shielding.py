@@ -19,3 +19,20 @@ def check_series(series: SeriesSpec, output: Bucket) -> Shielding:
     """Run the checks of ``invite`` with the bucket's keys. Raises StoreError."""
     store = series.round(series.first_round, None).store
     return check_shielding(output, check_folder(series), store.public_endpoint)
+
+
+def takeover_refusal(series: SeriesSpec, shielding: Shielding) -> str:
+    """Explain why a runner does not sign with its keys, and what to do."""
+    message = (
+        "the runner's keys are not those that signed the members' URLs, and with them "
+        f"{shielding.problem}. "
+    )
+    if series.round(series.first_round, None).store.public_endpoint is not None:
+        message += (
+            "A proxy at store.publicEndpoint counts only if the runner can reach it: in a cluster, "
+            "add it to allowedEndpoints. "
+        )
+    return message + (
+        "To accept the risk, run gradsharding invite SERIES.yaml --all --insecure, or annotate the "
+        "series with gradsharding.dev/insecure=true in a cluster"
+    )
