@@ -25,7 +25,7 @@ PLAIN_RESULT = {
 @pytest.mark.parametrize("name", [name for name in CELLS if name.startswith("severe")])
 def test_series_is_valid(name, tmp_path):
     run = Run(*name.split("-"), seed=0, rounds=3)
-    series = parse_series(series_of(run, [100] * 5, tmp_path))
+    series = parse_series(series_of(run, [100] * 5, tmp_path, "0a" * 32))
     assert (series.roster is not None) == (run.variant == "masks")
 
 
