@@ -82,8 +82,9 @@ class Board:
             is_repeated, event = key in self._shown, self._shown[key]
             event.wait(0.1 if is_repeated else 0)
 
-    def put_model(self, folder, tensors, config=b"{}"):
-        key, body = f"{self.root}{folder}/model.safetensors", safetensors.numpy.save(tensors)
+    def put_model(self, folder, tensors, config=b"{}", metadata=None):
+        key = f"{self.root}{folder}/model.safetensors"
+        body = safetensors.numpy.save(tensors, metadata)
         self.bucket.put(key, body)
         self.bucket.put(f"{self.root}{folder}/config.json", config)
         return Model(self.bucket.name, key, self.bucket.stat(key).etag, len(body))

@@ -299,6 +299,19 @@ def test_a_tie_leaves_the_site_but_no_note_that_names_a_tensor(board):
     assert metadata == {"lm_head.weight": "w", MASKED: metadata[MASKED]}
 
 
+def test_a_tie_that_the_model_states_stays_at_the_site(board):
+    tie = {"lm_head.weight": "w"}
+    board.model = board.put_model("0", BASE, metadata=tie)
+    board.start(1)
+    file = board.folder / "update.safetensors"
+    safetensors.numpy.save_file(trained("a"), file, tie)
+    board.fetch("a")
+    board.upload("a", file)
+    board.join("bc")
+    board.run("abc", until=Phase.CONFIRM)
+    assert list(metadata_of(board.stored(Phase.UPDATE, "a"))) == [MASKED]
+
+
 @pytest.mark.parametrize("shares", [False, True])
 def test_metrics_leave_the_site_only_after_opting_in(board, shares):
     file = board.folder / "update.safetensors"
