@@ -112,7 +112,7 @@ MEAN = f"""
     list, stat put,
     list, stat, put_new,
     stat, complete_upload,
-    stat get get, put,
+    stat get get, put put,
     list list_uploads, delete, delete"""
 KRUM = f"""
     get list, stat, list, {HEADERS}, put_new,
@@ -122,7 +122,7 @@ KRUM = f"""
     list, stat put,
     list, stat, put_new,
     stat, complete_upload,
-    stat get get, put,
+    stat get get, put put,
     list list_uploads, delete, delete"""
 MOMENTUM = f"""
     get list, stat, stat, read, list, read, {HEADERS}, {SAMPLES},
@@ -131,7 +131,7 @@ MOMENTUM = f"""
     list, stat, put_new,
     stat, stat, stat, list_parts list_parts, complete_upload,
     stat, stat, read, stat, read, complete_upload,
-    stat get get, stat, put,
+    stat get get, stat, put put,
     list list_uploads list_uploads, delete, delete"""
 """The waves of each round, with one line per reconciliation."""
 
@@ -170,7 +170,8 @@ def test_critical_path_matches_cost_model(bucket, changes, expected, more_waves,
     assert run(round_, InlinePlatform(bucket.origin), pauses=AT_ONCE).reason == "Succeeded"
     assert waves.seen == waves.expected
     assert len(waves.seen) == ROUND_WAVES + more_waves
-    counted = [(1, one) for one in (ROUND, *more_requests)]
+    shared_view = Requests(0, 1)
+    counted = [(1, one) for one in (ROUND, shared_view, *more_requests)]
     gets, puts = total((5, CLIENT), *counted)
     # VECTOR is an average: each vector is also checked before every later one is completed.
     assert waves.requests() == (gets - 2 * (VECTOR in more_requests), puts)
@@ -184,6 +185,7 @@ def waiting_round(bucket, **changes):
         spec=spec(function_shards=1, **changes),
         members=lambda: (Member("0"), Member("1")),
         timing=Timing().in_series(),
+        keeps_result=True,
         leaves_cleanup=True,
     )
     assert round_.reconcile(Calls()).awaited == ("1",)

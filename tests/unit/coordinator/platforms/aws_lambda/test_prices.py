@@ -1,6 +1,7 @@
 """Cost estimates before a round on Lambda, and measured costs after it."""
 
 import dataclasses
+import json
 from itertools import pairwise
 
 import numpy as np
@@ -237,7 +238,7 @@ def test_failed_round_cost_excludes_downloads():
         finished = run(make_round(bucket, wait=False, price=cost_of_any, spec=strict), platform)
     assert finished.reason == "InvalidUpdate"
     found = finished.document
-    assert found["cost"] == measured_cost(found | {"shares_view": True})
+    assert found["cost"] == measured_cost(json.loads(json.dumps(found)))
     assert found["cost"]["calls"] == len(found["attempts"]) > 0
     with_state = measured_cost(found | {"state": [{}, {}]})
     assert with_state["puts"] - found["cost"]["puts"] >= 2 * 6
