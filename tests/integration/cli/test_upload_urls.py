@@ -9,11 +9,14 @@ from urllib.parse import urlsplit
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.dead_proxy import dead_proxy
 from support.round_kit import manifest
 from support.series_kit import series
 
 from gradsharding._coordinator.rounds.views import readers_of, view_key
 from gradsharding.client import UrlAccess, UrlSet
+
+__all__ = ["dead_proxy"]
 
 KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL")
 
@@ -131,6 +134,7 @@ def test_series_file_covers_rounds_and_models(
     assert "not started" in err
 
 
+@pytest.mark.usefixtures("dead_proxy")
 def test_public_endpoint_option_is_used(command, round_file):
     line = ("upload-urls", round_file, "a", "--json", "--up-to", "5MB")
     status, out, err = command(*line, "--public-endpoint", "https://s3.example.org")
@@ -140,6 +144,7 @@ def test_public_endpoint_option_is_used(command, round_file):
         assert url.startswith("https://s3.example.org/urls-")
 
 
+@pytest.mark.usefixtures("dead_proxy")
 def test_public_endpoint_field_is_used(command, round_file):
     document = json.loads(Path(round_file).read_text())
     document["spec"]["store"]["publicEndpoint"] = "https://s3.example.org"
@@ -219,6 +224,7 @@ def test_series_file_signs_each_config_file_once(bucket, command, series_file, t
         assert response.body == one.name.encode()
 
 
+@pytest.mark.usefixtures("dead_proxy")
 def test_plain_http_is_refused_unless_it_is_accepted(command, round_file, tmp_path):
     folder = tmp_path / "urls"
     line = ("upload-urls", round_file, "a", "--dir", str(folder))

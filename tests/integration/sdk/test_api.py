@@ -16,6 +16,7 @@ from types import MappingProxyType
 import numpy as np
 import pytest
 import safetensors.numpy
+from support.dead_proxy import dead_proxy
 from support.doc_pages import text
 from support.round_kit import OUTPUT, PREFIX, mean, tensors, upload
 from support.series_kit import fill, pointer
@@ -25,6 +26,8 @@ from gradsharding._tools.session.arguments import VARIABLE
 from gradsharding.api.pointer import SeriesState
 from gradsharding.client import UrlSet
 from gradsharding.errors import ResourceError, RoundFailed, StoreRefused
+
+__all__ = ["dead_proxy"]
 
 KEYS = (f"{PREFIX}0.safetensors", f"{PREFIX}1.safetensors")
 NOISY = {
@@ -249,6 +252,7 @@ def test_issue_urls_writes_private_files(series_resource, tmp_path):
     assert "Signature" not in repr(issued)
 
 
+@pytest.mark.usefixtures("dead_proxy")
 def test_issue_urls_for_prefix_and_round(bucket, round_resource):
     for target, model in ((f"s3://{bucket.name}/{PREFIX}", None), (round_resource, OUTPUT)):
         issued = sdk.issue_urls(target, ["a"], public_endpoint="https://s3.example.org")
