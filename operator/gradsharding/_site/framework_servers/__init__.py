@@ -1,1 +1,1 @@
-"""What the adapters that keep Flower's or NVFlare's server share: models and rounds."""
+"""Models and rounds for the adapters that keep Flower's or NVFlare's server."""
