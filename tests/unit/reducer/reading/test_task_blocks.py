@@ -1,5 +1,6 @@
 """An invocation's memory does not grow with its number of blocks."""
 
+import io
 import tracemalloc
 from dataclasses import replace
 
@@ -41,4 +42,6 @@ def test_blocks_are_not_listed():
         task = make_shard(server, [("F32", 10_000)], [1], 40_000, BLOCK_BYTES, prefetch=1).task
         few = memory_at_first_block(server, task, 10)
         many = memory_at_first_block(server, task, 5000)
-    assert many < few + 100_000  # a list takes a megabyte
+    # The server's thread and a new response each open a file, whose buffer may fall into the peak.
+    buffers = 2 * io.DEFAULT_BUFFER_SIZE
+    assert many < few + buffers + 100_000  # a list takes a megabyte
