@@ -49,7 +49,9 @@ jobs:
           python-version: ${{ matrix.python }}
       - name: Install the proxy and the data set
         run: sudo apt-get update -qq && sudo apt-get install -y -qq tinyproxy-bin dataset-fashion-mnist
-      - run: make test integration PYTHON=python${{ matrix.python }}
+      - run: make test integration
+        env:
+          PYTHON: python${{ matrix.python }}
 
   training:
     runs-on: ubuntu-24.04
