@@ -27,7 +27,7 @@ from gradsharding.client import Federation
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the trainer is a shell command")
 
 COPY = ["sh", "-c", 'cp "$GRADSHARDING_MODEL" "$GRADSHARDING_UPDATE"']
-OPTIONS = JoinOptions(CommandTrainer("copy", COPY), poll_seconds=0.02)
+OPTIONS = JoinOptions(CommandTrainer("copy", COPY), num_examples=1, poll_seconds=0.02)
 LATE = {"compression": None, "max_staleness": 1}
 KINDS = {
     "plain": (PLAIN, SeriesKind()),

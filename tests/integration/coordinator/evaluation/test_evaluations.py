@@ -481,8 +481,9 @@ def test_trainers_score_beside_an_evaluator_but_only_it_ranks(world, tmp_path):
     world.score(1, north=0.1, south=0.1, lab=0.6)
     assert world.agreed_best() == model_key(0)
     assert world.settle().best.value == 0.5
-    scores = world.reader().read().evaluations[1].metrics["loss"]
-    assert scores.sites == {"lab": 0.6, "north": 0.1, "south": 0.1}
+    scores = world.reader().read().evaluations[1].metrics
+    assert scores["loss"].sites == {"lab": 0.6}
+    assert scores["loss (sites)"].sites == {"north": 0.1, "south": 0.1}
     with Federation(urls=north, state_dir=tmp_path) as site:
         site.download(tmp_path / "model.safetensors")
         assert site.submit_evaluation({"loss": 0.2})
