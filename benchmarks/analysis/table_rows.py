@@ -27,7 +27,7 @@ from analysis.table_cells import (
 
 from gradsharding._coordinator.planning.estimates.cost import of_readers, of_updates
 from gradsharding._coordinator.planning.estimates.recommendation import TOLERANCE
-from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, RATES, function_usd
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, function_usd
 from gradsharding_reducer.encoding import stored_bytes
 
 if TYPE_CHECKING:
@@ -184,23 +184,6 @@ def clients_usd(model: str, cell: Cell) -> float:
         return clients_usd_of(model)
     # A baseline's clients write and read one object per shard.
     return CLIENTS * cell.limit * (PRICES.put + PRICES.get)
-
-
-def least_one_shard_usd(model: str) -> float:
-    """Return a lower bound for 1,000 rounds of the paper's algorithm with one shard.
-
-    The function has the least memory, and is billed only while it reads the updates at Lambda's rate.
-    """
-    layout = MODELS[model].layout
-    cell = Cell("paper", 1, needed_mib(layout))
-    usage = {
-        "billed_seconds": CLIENTS * layout.size / RATES.function_rate,
-        "memory_mib": cell.memory_mib,
-        "invocations": 1,
-        "gets": CLIENTS,
-        "puts": 1,
-    }
-    return 1000 * (_aggregation_usd(usage) + clients_usd(model, cell))
 
 
 def transfer_requests(counted: Mapping[str, int]) -> dict[str, int]:

@@ -58,7 +58,7 @@ def _settings(axes: Any, model: ModelRows) -> None:
         _curve(axes, model.of(system), label(system), marker, "dimgray")
     if model.tree_mib > MAX_MIB:
         note = f"λ-FL and LIFL do not fit Lambda:\nthey need {model.tree_mib:,} MiB."
-        axes.text(0.04, 0.96, note, transform=axes.transAxes, va="top", color="dimgray")
+        axes.text(0.96, 0.98, note, transform=axes.transAxes, ha="right", va="top", color="dimgray")
 
 
 def _curve(axes: Any, cells: Sequence[Row | None], name: str, style: str, color: str) -> None:

@@ -42,6 +42,7 @@ TEMPLATES = Path(__file__).with_name("templates")
 PAGES = sorted(template.stem for template in TEMPLATES.glob("[!_]*.md.j2"))
 """The pages that have a template. The others are edited directly."""
 
+_PAPER_MODELS = ("resnet18", "vgg16", "gpt2-large", "5gb")
 _SWEPT_MODELS = ("vgg16", "5gb")
 
 README = DOCS.parents[1] / "README.md"
@@ -90,12 +91,14 @@ def _with_section(page: Path, heading: str, section: str) -> str:
 def context() -> dict[str, Any]:
     """Read and analyze all stored results."""
     main = ResultFile(RESULTS)
+    table = table_rows.models(read_json(TABLE_RESULTS))
     return {
         "environment": main.environment,
         "speed": comparison.tables(main.trials, SPEED),
         "cost": comparison.tables(main.trials, COST),
         "caps": comparison.caps(main.trials),
-        "table": table_rows.models(read_json(TABLE_RESULTS)),
+        "table": table,
+        "paper_models": [table[name] for name in _PAPER_MODELS],
         "swept_models": _SWEPT_MODELS,
         "growth": read_json(GROWTH_RESULTS),
         "micro": {file.stem: read_json(file) for file in MICRO_RESULTS.glob("*.json")},

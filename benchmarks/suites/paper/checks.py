@@ -6,6 +6,7 @@ import zlib
 from typing import TYPE_CHECKING
 
 import numpy as np
+from analysis.table_cells import CLIENTS, OURS
 from harness.deltas import Deltas
 from harness.updates import TOLERANCE, download
 
@@ -28,7 +29,9 @@ _F32 = np.dtype("<f4")
 def check_round(cell: Cell, work: Workload, bucket: S3Bucket, outputs: Sequence[str]) -> None:
     """Check every element of the outputs."""
     if cell.encoding is None:
-        _require_close(cell, work.error(download(bucket, outputs)))
+        # The baselines sum in float32, so their error grows with the number of updates.
+        growth = 1 if cell.system in OURS else max(1, work.clients / CLIENTS)
+        _require_close(cell, work.error(download(bucket, outputs)), growth)
     elif wrong := Deltas(work, cell.encoding).wrong_outputs(bucket, outputs[0]):
         raise SystemExit(f"{cell} wrote a wrong {' and '.join(wrong)}.")
 
@@ -58,8 +61,8 @@ def _check_mean(cell: Cell, work: Workload, platform: SampledPlatform, output: s
         raise SystemExit(f"{cell} wrote too few elements.")
 
 
-def _require_close(cell: Cell, error: float) -> None:
-    if not error <= TOLERANCE["F32"]:
+def _require_close(cell: Cell, error: float, growth: float = 1) -> None:
+    if not error <= growth * TOLERANCE["F32"]:
         raise SystemExit(f"{cell} differs from the float64 mean by {error:.1e}.")
 
 

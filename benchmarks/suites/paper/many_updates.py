@@ -32,23 +32,25 @@ SERVER_BYTES_PER_SECOND = 10e9 / 8
 
 
 class Case(NamedTuple):
-    """A workload, and the round's ``maxConcurrency``."""
+    """A workload, and the round's ``maxConcurrency`` and memory."""
 
     layout: layouts.Layout
     updates: int
     limit: int
+    memory_mib: int = DEFAULT_MIB
 
 
 CASES = {
     "resnet18-200": Case(layouts.resnet18(), 200, 128),
     "resnet18-1000": Case(layouts.resnet18(), 1000, 128),
     "4mb-200": Case(layouts.small(1_000_000), 200, DEFAULT_LIMIT),
+    "4mb-200-1024": Case(layouts.small(1_000_000), 200, DEFAULT_LIMIT, 1024),
 }
 
 
 def measure(bench: Bench, case: Case) -> dict[str, Any]:
     """Measure one round of each kind. Costs are those of the aggregation, without the sites."""
-    ours = Cell("ours", case.limit, DEFAULT_MIB)
+    ours = Cell("ours", case.limit, case.memory_mib)
     whole = bench.run(ours, SAMPLE)
     sliced = bench.run_sliced(ours)
     paper = Cell("paper", sliced.functions, MB_PER_PROCESSOR)
@@ -102,4 +104,4 @@ def main() -> None:
     run = record(results, cases=options.cases)
     # The path of MinIO is private to this machine.
     run["surroundings"]["command"] = "python -m benchmarks many_updates"
-    save("many_updates", run, options.output)
+    save("many_updates", run, options.output, is_default=options.cases == [*CASES])

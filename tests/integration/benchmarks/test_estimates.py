@@ -3,7 +3,7 @@
 import pytest
 from analysis import estimates, table_rows
 from analysis.table_cells import OURS
-from harness.results import DIRECTORY, TABLE_RESULTS, read_json
+from harness.results import CALIBRATION_RESULTS, DIRECTORY, TABLE_RESULTS, read_json
 from reporting.formatting import processor
 
 from gradsharding._coordinator.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
@@ -12,14 +12,6 @@ from gradsharding._coordinator.planning.sizing.cheapest import CPU_TO_COMPARE, C
 @pytest.fixture(scope="module")
 def table():
     return table_rows.models(read_json(TABLE_RESULTS))
-
-
-@pytest.fixture(scope="module")
-def on_calibrated_processor(table):
-    """The layouts whose rounds ran on the processor that the estimates assume."""
-    (calibration,) = read_json(DIRECTORY / "micro/cpu_times.json")
-    assumed = processor(calibration["surroundings"])
-    return [model.layout for model in table.values() if processor(model.surroundings) == assumed]
 
 
 def time_tolerance(planned):
@@ -38,10 +30,14 @@ def errors(table):
         yield row.planned, row.cost_error, row.function_error, row.time_error_at(latency)
 
 
-def test_estimates_are_close_on_the_processor_that_they_assume(table, on_calibrated_processor):
+def test_estimates_are_close_on_the_processor_that_they_assume(table):
+    (cpu_times,) = read_json(DIRECTORY / "micro/cpu_times.json")
+    calibrated = table_rows.models(read_json(CALIBRATION_RESULTS))
+    (model,) = calibrated.values()
+    assert processor(model.surroundings) == processor(cpu_times["surroundings"])
     encodings = set()
-    for planned, cost, functions, whole in errors(table):
-        if planned.layout not in on_calibrated_processor:
+    for planned, cost, functions, whole in errors(table | calibrated):
+        if planned.layout != model.layout:
             continue
         encodings.add(planned.encoding)
         cell = (planned.layout.name, planned.encoding, planned.memory_mib)

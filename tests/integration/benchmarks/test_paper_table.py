@@ -12,8 +12,7 @@ from harness.backend import BUCKET, CallCost, critical_path
 from harness.functions import Functions
 from harness.native import Native
 from harness.results import MICRO_RESULTS, read_json, write_json
-from suites.micro.recording import record
-from suites.paper import invited_series, main, one_shard, site_requests
+from suites.paper import invited_series, main, site_requests
 from suites.paper.measure import Bench, Measurement
 from suites.paper.sample import SampledPlatform
 from suites.paper.store import parse_requests, running
@@ -111,17 +110,6 @@ def test_run_that_lacks_a_published_system_is_not_published(sweep, tmp_path, mon
     assert read_json(main.TABLE_RESULTS) == published
 
 
-def test_one_shard_is_timed_beside_the_cheapest_settings(render_run):
-    ours = Cell("ours", 4, 256)
-    paper = Cell("paper", 2, 512)
-    model = analyzed("resnet18", (ours, 5, 1), (paper, 9, 1), (Cell("paper", 8, 128), 3, 2))
-    cells = one_shard.cells_of(model)
-    assert cells == [ours, paper, Cell("paper", 1, 224), Cell("paper", 1, 512)]
-    rounds = [saved_round("resnet18", cell, 12.5, 3) | {"functions": cell.limit} for cell in cells]
-    text = render_run("one_shard", record({"resnet18": rounds}))
-    assert "it cost 1.00 times as much" in text
-
-
 def test_default_transfers_have_one_price_in_all_tables():
     table = table_rows.models(read_json(main.TABLE_RESULTS))
     (run,) = read_json(MICRO_RESULTS / "site_requests.json")
@@ -146,13 +134,6 @@ def test_old_round_is_charged_the_reads_that_minio_counts_today(system, release,
     run = {"surroundings": {"release": release}, "rounds": [saved]}
     (row,) = table_rows.models({"resnet18": run})["resnet18"].rows
     assert row.usd == pytest.approx((100 + added) * 0.0004)
-
-
-def test_bound_for_one_shard_bills_only_the_reads():
-    gb_seconds = 20 * MODELS["vgg16"].layout.size / 75e6 * 1633 / 1024
-    requests_usd = 21 * 0.005 + 40 * 0.0004
-    expected = 1000 * gb_seconds * 0.0000166667 + 0.0002 + requests_usd
-    assert table_rows.least_one_shard_usd("vgg16") == pytest.approx(expected)
 
 
 def test_counted_requests_replace_only_the_clients_cost():
