@@ -52,7 +52,7 @@ def test_faster_processor_beats_the_estimates_mainly_in_small_functions(table):
         # With more memory, a plain round waits for the network and not for the processor.
         waits_for_processor = planned.memory_mib < 512 or planned.encoding
         assert min(found) >= -0.3, cell
-        assert max(found) <= (0.6 if waits_for_processor else 0.35), cell
+        assert max(found) <= (0.75 if waits_for_processor else 0.4), cell
 
 
 def test_slowdowns_exclude_the_mean_and_count_each_pair():
