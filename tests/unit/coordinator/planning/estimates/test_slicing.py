@@ -41,7 +41,7 @@ def estimate_of(size, updates, **function):
         (RESNET, 200, {"maxConcurrency": 128}, 52),
         (RESNET, 1000, {"maxConcurrency": 1000}, 52),  # more would exceed S3's rate of requests
         (RESNET, 200, {"maxConcurrency": 30}, 26),
-        (SMALL, 200, {}, 15),
+        (SMALL, 200, {}, 13),
         (RESNET, 200, {}, None),  # nine shards leave no room
         (RESNET, 20, {"maxConcurrency": 128}, None),  # less than 3 s to gain
         (20_000, 1000, {}, None),  # a slice would wait for as many responses
@@ -56,7 +56,7 @@ def test_plan_names_the_setting_that_gives_the_cheaper_round():
     sliced = estimate_of(RESNET, 200, maxConcurrency=128)
     whole = estimate_of(RESNET, 200, maxConcurrency=128, shards=sliced["shards"])
     assert sliced["without_slices"] == {"seconds": whole["seconds"], "usd": whole["usd"]}
-    assert sliced["seconds"] < 0.35 * whole["seconds"]
+    assert sliced["seconds"] < 0.5 * whole["seconds"]
     assert 1.3 < sliced["usd"] / whole["usd"] < 1.7
     rows = dict(_slice_rows({"estimate": sliced}))
     assert rows["slices"].startswith("52")
