@@ -8,12 +8,14 @@ from support.html_page import Page
 
 from gradsharding._tools.reports.shares import MemberTotals
 from gradsharding.cli.reports import ancestry, charts
+from gradsharding.cli.reports.members import member_table
 from gradsharding.cli.reports.series_page import series_page
 from gradsharding.sdk import (
     Ancestry,
     AncestryRound,
     EvaluationSummary,
     MemberShare,
+    Participation,
     RoundSummary,
     SeriesReport,
     SiteMetric,
@@ -61,6 +63,25 @@ def test_large_ancestry_shows_the_newest_shares_and_counts_the_rest():
     page = series_page(large)
     assert "The shares of 900 earlier rounds are omitted" in page
     assert len(page) < 2_000_000
+
+
+def test_page_says_that_a_members_examples_cover_all_rounds():
+    history = report(3, ["north", "south"])
+    clients = dict.fromkeys(history.members, Participation("Used"))
+    rounds = []
+    for summary in history.rounds:
+        loss = summary.round / 8
+        sites = {"loss": SiteMetric(loss, "north", dict.fromkeys(clients, loss), "Min")}
+        fields = {"clients": clients, "members": history.members, "sites": sites}
+        rounds.append(replace(summary, metrics={"loss": loss}, **fields))
+    history = replace(history, rounds=tuple(rounds))
+
+    header, north, _ = member_table(history)
+    cells = dict(zip(header, north, strict=True))
+    assert (cells["examples"], cells["train loss"]) == ("150,000", "0.375")
+    section = series_page(history).partition("<h2>Members</h2>")[2].partition("</table>")[0]
+    assert "Examples and shares cover all rounds" in section
+    assert "150,000" in section
 
 
 def test_names_stay_text():
