@@ -10,6 +10,7 @@ import yaml
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = {"reference/round.md": "aggregationrounds", "reference/series.md": "aggregationseries"}
 TEMPLATE = "spec.template"
+SECURE = "spec.secureAggregation"
 RULES = "x-kubernetes-validations"
 MAX_INLINE_FIELDS = 3
 STANDARD_FIELDS = {
@@ -70,6 +71,9 @@ def section(path: str, schema: Schema) -> Iterator[str]:
     if path == TEMPLATE:
         yield "It has the [fields of a round](round.md#spec), with [some exceptions](series-behavior.md#the-template).\n"
         return
+    if path == SECURE and "round" in schema["properties"]:
+        yield from secure_round(schema)
+        return
     sections = {
         name: field
         for name, field in schema["properties"].items()
@@ -83,6 +87,17 @@ def section(path: str, schema: Schema) -> Iterator[str]:
         yield from ("Limits:\n", *limits, "")
     for name, field in sections.items():
         yield from section(f"{path}.{name}", field)
+
+
+def secure_round(schema: Schema) -> Iterator[str]:
+    """Render only the fields that a round has beyond those that its series passes on."""
+    series_spec = root_schema(read("aggregationseries"))["properties"]["spec"]
+    shared = series_spec["properties"]["secureAggregation"]["properties"]
+    yield "It has the [series' fields](series.md#specsecureaggregation), and these:\n"
+    for name, field in schema["properties"].items():
+        if name not in shared:
+            yield from items(name, field, name in schema["required"])
+    yield ""
 
 
 def numeric_rules(path: str, schema: Schema) -> list[str]:
