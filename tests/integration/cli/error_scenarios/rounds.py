@@ -93,7 +93,7 @@ ROUNDS = [
     Scenario("too-few-updates", updates(VALID, updates_minCount=3), *QUORUM, "at least 3",
              "Late clients", "Lower `minCount` or raise `deadlineSeconds`"),
     Scenario("unsupported-format", updates(b"pickle", b"pickle", suffix="pt"), *QUORUM, ".pt",
-             "Unsupported format", "[Save safetensors](../guides/clients.md#other-s3-clients)"),
+             "Unsupported format", "[Save safetensors](updates.md#other-s3-clients)"),
     Scenario("truncated-updates", updates(VALID[:-4], VALID[:-4]), *QUORUM, "truncated",
              "Incomplete files", "Upload them again"),
     Scenario("unweighted-updates", updates(UNWEIGHTED, UNWEIGHTED), *QUORUM, "num_examples",
