@@ -42,7 +42,7 @@ def presign(
     lifetime: timedelta,
 ) -> str:
     """Presign one request, valid for ``lifetime`` from ``now`` (UTC)."""
-    stamp = now.strftime(_STAMP)
+    stamp = _stamp(now.replace(microsecond=0))
     headers = _canonical_headers(request)
     query = {
         **request.query,
@@ -55,7 +55,7 @@ def presign(
     if credentials.session_token:
         query["X-Amz-Security-Token"] = credentials.session_token
     path = quote(request.path, safe=_PATH_CHARACTERS)
-    pairs = _canonical_query(query)
+    pairs = _canonical_query(*query.items())
     canonical = _canonical_request(request.method, path, pairs, headers, _UNSIGNED_PAYLOAD)
     signature = _signature(canonical, credentials, region, stamp)
     return f"{request.origin}{path}?{pairs}&X-Amz-Signature={signature}"
@@ -72,7 +72,7 @@ def is_signed_with(url: str, credentials: Credentials) -> bool:
     except KeyError, ValueError:
         return False
     headers = {"host": parts.netloc}
-    pairs = _canonical_query(query)
+    pairs = _canonical_query(*query.items())
     canonical = _canonical_request("GET", parts.path, pairs, headers, _UNSIGNED_PAYLOAD)
     expected = _signature(canonical, credentials, region, signed_at.strftime(_STAMP))
     return (access_key, signature) == (credentials.access_key, expected)
@@ -95,7 +95,7 @@ def authorize(
         headers["x-amz-security-token"] = credentials.session_token
     signed = _canonical_headers(request._replace(headers=headers))
     path = quote(request.path, safe=_PATH_CHARACTERS)
-    pairs = _canonical_query(request.query)
+    pairs = _canonical_query(*request.query.items())
     payload = headers["x-amz-content-sha256"]
     canonical = _canonical_request(request.method, path, pairs, signed, payload)
     headers["authorization"] = (
@@ -113,8 +113,14 @@ def _canonical_headers(request: UnsignedRequest) -> dict[str, str]:
     return dict(sorted(headers.items()))
 
 
-def _canonical_query(query: Mapping[str, str]) -> str:
-    pairs = sorted((_encoded(name), _encoded(value)) for name, value in query.items())
+@lru_cache(maxsize=4)
+def _stamp(second: datetime) -> str:
+    return second.strftime(_STAMP)
+
+
+@lru_cache(maxsize=16)  # most requests of one second differ only in their paths
+def _canonical_query(*parameters: tuple[str, str]) -> str:
+    pairs = sorted((_encoded(name), _encoded(value)) for name, value in parameters)
     return "&".join(f"{name}={value}" for name, value in pairs)
 
 
@@ -133,24 +139,21 @@ def _scope(region: str, stamp: str) -> str:
 def _signature(canonical: str, credentials: Credentials, region: str, stamp: str) -> str:
     scope = _scope(region, stamp)
     digest = hashlib.sha256(canonical.encode()).hexdigest()
-    key = _signing_key(credentials.secret_key, scope)
-    return _hmac(key, f"{_ALGORITHM}\n{stamp}\n{scope}\n{digest}").hex()
+    signature = _keyed_hmac(credentials.secret_key, scope).copy()
+    signature.update(f"{_ALGORITHM}\n{stamp}\n{scope}\n{digest}".encode())
+    return signature.hexdigest()
 
 
 @lru_cache(maxsize=64)
-def _signing_key(secret_key: str, scope: str) -> bytes:
-    """Derive the key of one day and region, which takes four of a signature's five HMACs."""
+def _keyed_hmac(secret_key: str, scope: str) -> hmac.HMAC:
+    """Return an HMAC to copy, with the key of one day and region. Deriving that takes four more."""
     key = f"AWS4{secret_key}".encode()
     for piece in scope.split("/"):
-        key = _hmac(key, piece)
-    return key
+        key = hmac.digest(key, piece.encode(), "sha256")
+    return hmac.new(key, digestmod="sha256")
 
 
 @lru_cache(maxsize=64)
 def _encoded(text: str) -> str:
     """Percent-encode a name or value. The hundreds of URLs of a round share nearly all of them."""
     return quote(text, safe="-_.~")
-
-
-def _hmac(key: bytes, text: str) -> bytes:
-    return hmac.new(key, text.encode(), hashlib.sha256).digest()

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 REQUEST_LIFETIME = timedelta(minutes=15)
 """The validity of a URL that is sent at once."""
 
+_MIN_LIFETIME = timedelta(seconds=1)
 _MAX_LIFETIME = timedelta(days=7)
 """S3's limit for presigned URLs."""
 
@@ -164,7 +165,7 @@ class Transport:
                 f"The key {key!r} cannot be used: it is blank or has '.' or '..' between slashes.",
                 "InvalidKey",
             )
-        lifetime = min(max(lifetime, timedelta(seconds=1)), _MAX_LIFETIME)
+        lifetime = min(max(lifetime, _MIN_LIFETIME), _MAX_LIFETIME)
         return presign(
             UnsignedRequest(method, self.origin, self._path(key), query, headers or {}),
             credentials_for(self.credentials, timedelta(0) if immediate else lifetime),
@@ -210,7 +211,8 @@ class Transport:
             StoreUnreachable: No attempt got a definite response.
             StoreRefused: The request cannot be signed or sent as configured.
         """
-        request = replace(request, headers={**request.headers, **(signed or {})})
+        if signed:
+            request = replace(request, headers={**request.headers, **signed})
         sign = partial(
             self.sign, request.method, key, query or {}, REQUEST_LIFETIME, signed, immediate=True
         )
@@ -229,6 +231,8 @@ class Transport:
             ambiguous |= response.follows_ambiguous_attempt
             if response.clock_offset is not None:
                 state.clock_offset = response.clock_offset
+            if response.status < 300 and not ambiguous:
+                return response
             named = response.headers.get("x-amz-bucket-region", "")
             has_failed = response.status >= 300 and response.status != 304
             is_elsewhere = has_failed and named != region and _REGION.fullmatch(named)

@@ -281,6 +281,12 @@ class Connections:
 
 def origin_of(url: str) -> str:
     """Return the ``scheme://host[:port]`` of a URL. Raises StoreRefused if it is invalid."""
+    before_path = url.split("/", 3)[:3]
+    return _parse_origin("/".join(before_path))
+
+
+@lru_cache(maxsize=64)  # each request needs its origin several times
+def _parse_origin(url: str) -> str:
     try:
         parts = urlsplit(url)
         is_valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
@@ -302,7 +308,10 @@ def _pool_and_target(
     target = parts.path or "/"
     if parts.query:
         target += f"?{parts.query}"
-    return manager.connection_from_url(origin), target
+    # A manager serves one origin, and is slow to build the key of that origin's pool.
+    keys = manager.pools.keys()
+    pool = manager.pools.get(keys.pop()) if keys else None
+    return pool or manager.connection_from_url(origin), target
 
 
 def _send_to_folder(

@@ -190,14 +190,16 @@ class Sender:
                 has_broken = error.was_sent and not isinstance(error, TimedOut)
             else:
                 known_stores = self.connections.known_stores
-                is_intercepted = known_stores.is_intercepted(response, request.method)
                 if not self._needs_retry(request, response):
                     known_stores.observe(response)
                     if not response.is_bare_404:
                         watch.responded()
                     if self._doubts_missing_bucket(request, bucket, url, response):
                         continue
-                    return replace(response, follows_ambiguous_attempt=ambiguous)
+                    if ambiguous:
+                        return replace(response, follows_ambiguous_attempt=True)
+                    return response
+                is_intercepted = known_stores.is_intercepted(response, request.method)
                 cause = response.code or f"HTTP {response.status}"
                 if is_intercepted:
                     cause = describe_interception(response)

@@ -1,5 +1,6 @@
 """urllib3 pools that show their sockets to the calling thread's watchdog, and suit long uploads."""
 
+import re
 import socket
 import ssl
 from contextlib import nullcontext
@@ -10,6 +11,9 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 
 from gradsharding_reducer.network.early_responses import EarlyResponseConnection
 from gradsharding_reducer.network.watchdog import current_attempt, watch_socket
+
+_ENCODED_QUERY = re.compile(r"(?:[A-Za-z0-9&=._~-]++|%[0-9A-F]{2})++")
+"""A query that urllib3 would leave unchanged."""
 
 
 class HandshakeError(ssl.SSLError):
@@ -57,9 +61,20 @@ class WatchedPool(urllib3.HTTPConnectionPool):
 
     ConnectionCls: Any = WatchedConnection
 
-    def _make_request(self, conn: Any, *arguments: Any, **options: Any) -> Any:
+    def urlopen(self, method: str, url: str, *arguments: Any, **options: Any) -> Any:
+        """Pass a signed query around urllib3's encoder, which inspects each byte in Python."""
+        path, _, query = url.partition("?")
+        if "#" not in path and _ENCODED_QUERY.fullmatch(query):
+            return super().urlopen(method, path, *arguments, query=query, **options)
+        return super().urlopen(method, url, *arguments, **options)
+
+    def _make_request(
+        self, conn: Any, method: str, url: str, *arguments: Any, query: str = "", **options: Any
+    ) -> Any:
         conn.body_timeout = options["timeout"].read_timeout
-        return super()._make_request(conn, *arguments, **options)
+        if query:
+            url = f"{url}?{query}"
+        return super()._make_request(conn, method, url, *arguments, **options)
 
     def _put_conn(self, conn: Any) -> None:
         if (attempt := current_attempt()) is not None:

@@ -5,7 +5,7 @@ import ssl
 import pytest
 from support.scripted_server import Reply, serving
 
-from gradsharding._shared.store.wire.connections import Connections
+from gradsharding._shared.store.wire.connections import Connections, origin_of
 
 
 @pytest.mark.parametrize(
@@ -17,6 +17,9 @@ from gradsharding._shared.store.wire.connections import Connections
         ("/bucket//.hidden", "/bucket//.hidden"),
         ("/bucket/é b", "/bucket/%C3%A9%20b"),
         ("/bucket/key?part=1#fragment", "/bucket/key?part=1"),
+        ("/bucket/é?prefix=a%2F", "/bucket/%C3%A9?prefix=a%2F"),
+        ("/bucket/key?prefix=é %2f", "/bucket/key?prefix=%C3%A9%20%2F"),
+        ("/bucket/key?prefix=100%", "/bucket/key?prefix=100%25"),
     ],
 )
 def test_store_receives_target(written, received):
@@ -24,3 +27,8 @@ def test_store_receives_target(written, received):
     with serving(lambda _: Reply(200)) as (endpoint, requests), connections.pool(endpoint):
         connections.send("GET", endpoint + written, {}, None, 0, (30, 30))
     assert [request.path for request in requests] == [received]
+
+
+@pytest.mark.parametrize("rest", ["", "/", "/bucket/a@b", "?prefix=a/b@c", "#a/b"])
+def test_origin_ends_before_the_target(rest):
+    assert origin_of(f"https://user@store.test:9000{rest}") == "https://store.test:9000"
