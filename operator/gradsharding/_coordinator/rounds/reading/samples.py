@@ -112,18 +112,22 @@ class Sampler:
     def measure(self, header: UpdateHeader, reader: UpdateReader) -> Magnitude | None:
         """Summarize an update's sample. Values that are not finite are left to the reducers."""
         sample = self.read(header, reader)
-        values = [value for tensor in sample.values() for value in tensor]
-        start = [value for tensor in sample for value in self._model.get(tensor, ())]
-        if not values or not all(map(math.isfinite, (*values, *start))):
+        values = sum(sample.values(), ())
+        start = sum((self._model.get(tensor, ()) for tensor in sample), ())
+        norm = math.hypot(*values)
+        model_norm = math.hypot(*start)
+        # A finite norm saves checking each value, but that of finite values may overflow.
+        is_finite = math.isfinite(norm + model_norm) or all(map(math.isfinite, values + start))
+        if not values or not is_finite:
             return None
         root = math.sqrt(len(values))
         pairs = [(own, self._model[tensor]) for tensor, own in sample.items() if start]
         return Magnitude(
             tensors=hash(tuple(sample)),
             values=len(values),
-            negative=int("".join(["1" if value < 0 else "0" for value in values]), 2),
-            size=math.hypot(*values) / root,
-            model=math.hypot(*start) / root,
+            negative=int("".join(["1" if value < 0.0 else "0" for value in values]), 2),
+            size=norm / root,
+            model=model_norm / root,
             distance=math.dist(values, start) / root if start else 0.0,
             resembles=resemblance(pairs),
         )
