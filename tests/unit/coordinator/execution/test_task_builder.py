@@ -168,3 +168,15 @@ def test_deleted_file_excludes_its_own_update(bucket):
     assert_mean(bucket, [(layers(0), 10), (layers(2), 10)])
     (excluded,) = document(bucket)["excluded"]
     assert excluded["key"] == f"{PREFIX}1/model.safetensors.index.json"
+
+
+@pytest.mark.parametrize(("url_bytes", "serializations"), [(500, 0), (5000, 1)])
+def test_only_a_task_that_may_be_too_large_is_serialized(
+    tasks, monkeypatch, url_bytes, serializations
+):
+    serialized = []
+    monkeypatch.setattr(ReduceTask, "to_json", lambda task: serialized.append(task) or b"")
+    tasks.signer.presign_get = lambda *_: "u" * url_bytes
+    vars(tasks.step.plan)["task_bytes"] = 1 << 20  # as with 1,400 updates
+    tasks.build(0)
+    assert len(serialized) == serializations
