@@ -40,7 +40,8 @@ if TYPE_CHECKING:
     from gradsharding._shared.store.wire.pinned_range import PinnedRange
     from gradsharding_reducer.network.watchdog import Watchdog
 
-_POOL_SIZE = 64
+_POOL_SIZE = 128
+"""A series writes 64 access documents and 64 views at once. A surplus would reconnect each round."""
 _UNAUTHENTICATED = (401, 407)
 """tinyproxy responds to a wrong password with 401."""
 _TUNNEL_STATUS = re.compile(r"Tunnel connection failed: ([0-9]{3})")
