@@ -14,7 +14,7 @@ from gradsharding._shared.store import Bucket
 _FEWEST = 4
 _USUAL = 16
 _MOST = 64
-"""Half the connections that a bucket keeps open for reuse, since two maps run at once."""
+"""Half the connections that a bucket keeps open for reuse. Writing the views takes the others."""
 _SHARED_THREADS = 256
 _WIDE_BUCKETS = 16
 

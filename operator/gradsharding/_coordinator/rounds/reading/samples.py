@@ -116,7 +116,7 @@ class Sampler:
         start = sum((self._model.get(tensor, ()) for tensor in sample), ())
         norm = math.hypot(*values)
         model_norm = math.hypot(*start)
-        # A finite norm saves checking each value, but that of finite values may overflow.
+        # Finite norms prove that all values are finite. An infinite norm may be only an overflow.
         is_finite = math.isfinite(norm + model_norm) or all(map(math.isfinite, values + start))
         if not values or not is_finite:
             return None

@@ -42,7 +42,7 @@ def presign(
     lifetime: timedelta,
 ) -> str:
     """Presign one request, valid for ``lifetime`` from ``now`` (UTC)."""
-    stamp = _stamp(now.replace(microsecond=0))
+    stamp = now.strftime(_STAMP)
     headers = _canonical_headers(request)
     query = {
         **request.query,
@@ -113,11 +113,6 @@ def _canonical_headers(request: UnsignedRequest) -> dict[str, str]:
     return dict(sorted(headers.items()))
 
 
-@lru_cache(maxsize=4)
-def _stamp(second: datetime) -> str:
-    return second.strftime(_STAMP)
-
-
 @lru_cache(maxsize=16)  # most requests of one second differ only in their paths
 def _canonical_query(*parameters: tuple[str, str]) -> str:
     pairs = sorted((_encoded(name), _encoded(value)) for name, value in parameters)
@@ -146,7 +141,10 @@ def _signature(canonical: str, credentials: Credentials, region: str, stamp: str
 
 @lru_cache(maxsize=64)
 def _keyed_hmac(secret_key: str, scope: str) -> hmac.HMAC:
-    """Return an HMAC to copy, with the key of one day and region. Deriving that takes four more."""
+    """Return an HMAC with the key of one day and region. It is shared, so callers must copy it.
+
+    Deriving the key takes four of a signature's five HMACs.
+    """
     key = f"AWS4{secret_key}".encode()
     for piece in scope.split("/"):
         key = hmac.digest(key, piece.encode(), "sha256")

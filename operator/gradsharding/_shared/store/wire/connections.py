@@ -41,7 +41,8 @@ if TYPE_CHECKING:
     from gradsharding_reducer.network.watchdog import Watchdog
 
 _POOL_SIZE = 128
-"""A series writes 64 access documents and 64 views at once. A surplus would reconnect each round."""
+"""The idle connections that are kept for each origin. A series writes 64 access documents and 64
+views at once, and with fewer it would connect again in every round."""
 _UNAUTHENTICATED = (401, 407)
 """tinyproxy responds to a wrong password with 401."""
 _TUNNEL_STATUS = re.compile(r"Tunnel connection failed: ([0-9]{3})")
@@ -309,10 +310,17 @@ def _pool_and_target(
     target = parts.path or "/"
     if parts.query:
         target += f"?{parts.query}"
-    # A manager serves one origin, and is slow to build the key of that origin's pool.
+    return _only_pool(manager, origin), target
+
+
+def _only_pool(manager: urllib3.PoolManager, origin: str) -> urllib3.HTTPConnectionPool:
+    """Return the pool of a manager that serves one origin, without the slow look-up by URL."""
     keys = manager.pools.keys()
-    pool = manager.pools.get(keys.pop()) if keys else None
-    return pool or manager.connection_from_url(origin), target
+    if keys:
+        pool = manager.pools.get(keys.pop())
+        if pool is not None:  # another thread may have cleared the manager
+            return pool
+    return manager.connection_from_url(origin)
 
 
 def _send_to_folder(

@@ -62,7 +62,12 @@ class WatchedPool(urllib3.HTTPConnectionPool):
     ConnectionCls: Any = WatchedConnection
 
     def urlopen(self, method: str, url: str, *arguments: Any, **options: Any) -> Any:
-        """Pass a signed query around urllib3's encoder, which inspects each byte in Python."""
+        """Pass a signed query around urllib3's encoder, which inspects each byte in Python.
+
+        urllib3 hands unknown options to ``_make_request``, which appends the query again. It would
+        also hand them to a redirect's request, so callers must pass ``redirect=False``, as a
+        ``PoolManager`` does.
+        """
         path, _, query = url.partition("?")
         if "#" not in path and _ENCODED_QUERY.fullmatch(query):
             return super().urlopen(method, path, *arguments, query=query, **options)
