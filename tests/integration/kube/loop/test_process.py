@@ -2,6 +2,7 @@
 
 import json
 import os
+import resource
 import signal
 import socket
 import subprocess
@@ -81,6 +82,20 @@ def test_signal_during_reconciliation_exits_cleanly(world, number):
     rest = [line for line in process.lines if not line.startswith(("{", "hanging in"))]
     assert rest == []
     assert "finalizers" in world.get()["metadata"], "the round waits for the next operator"
+
+
+def test_operator_raises_a_containers_limit_on_open_files(world):
+    world.cluster.api["get", "/apis/gradsharding.dev/v1alpha1"] << 404
+    environment = {"GRADSHARDING_REDUCER_IMAGE": "i", "GRADSHARDING_PORT": str(*reserve_ports(1))}
+    process = Process("-m", "gradsharding", "operator", **environment)
+    try:
+        # The operator's imports take far longer than this call.
+        resource.prlimit(process.process.pid, resource.RLIMIT_NOFILE, (1024, 2048))
+        process.wait_for("crds.enabled")
+        assert resource.prlimit(process.process.pid, resource.RLIMIT_NOFILE) == (2048, 2048)
+    finally:
+        process.process.terminate()
+        process.end()
 
 
 @pytest.mark.parametrize("number", SIGNALS)
