@@ -26,7 +26,7 @@ from support.round_kit import (
 from support.sliced_rounds import ON_LAMBDA, BilledPlatform, is_join, is_slice
 
 from gradsharding._coordinator.execution.driver import RoundDriver
-from gradsharding._coordinator.planning.estimates.slicing import MAX_JOIN_CONNECTIONS
+from gradsharding._coordinator.planning.estimates.slicing import FEW_CONNECTIONS
 from gradsharding._coordinator.planning.sizing.tuning import Tuning
 from gradsharding._coordinator.platforms.aws_lambda.quota import ObservedQuota
 from gradsharding._coordinator.platforms.base import FunctionFailed, Throttled, TimedOut
@@ -129,9 +129,9 @@ def test_split_output_is_sliced_and_excludes_differing_quantized_weights(bucket,
 def test_join_reads_more_slices_than_it_has_connections(bucket, store):
     updates = fill(bucket)
     platform = BilledPlatform(store.origin)
-    assert run(sliced_round(bucket, slices=MAX_JOIN_CONNECTIONS + 3), platform).succeeded
+    assert run(sliced_round(bucket, slices=FEW_CONNECTIONS + 3), platform).succeeded
     (join,) = filter(is_join, platform.tasks)
-    assert len(join.sources[0].objects) > join.tuning.prefetch == MAX_JOIN_CONNECTIONS
+    assert len(join.sources[0].objects) > join.tuning.prefetch == FEW_CONNECTIONS
     assert_mean(bucket, updates)
 
 
