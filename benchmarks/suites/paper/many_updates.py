@@ -1,7 +1,8 @@
 """Time rounds of many updates with and without slices, under emulated Lambda limits.
 
-Every slice and join runs, one at a time, and a round takes the slowest of each beside the
-coordinator's time. The emulation has neither S3's latency nor its limit on requests per second.
+Only the largest shard is timed. Its slices run one at a time, and a round takes the slowest of them,
+the join and the coordinator's time.
+The emulation has neither S3's latency nor its limit on requests per second.
 The paper's algorithm runs with as many functions as the slices, and a server's time is the least
 that its link allows.
 """
@@ -42,7 +43,9 @@ class Case(NamedTuple):
 
 CASES = {
     "resnet18-200": Case(layouts.resnet18(), 200, 128),
+    "resnet18-200-512": Case(layouts.resnet18(), 200, 128, 512),
     "resnet18-1000": Case(layouts.resnet18(), 1000, 128),
+    "resnet18-1000-512": Case(layouts.resnet18(), 1000, 128, 512),
     "4mb-200": Case(layouts.small(1_000_000), 200, DEFAULT_LIMIT),
     "4mb-200-1024": Case(layouts.small(1_000_000), 200, DEFAULT_LIMIT, 1024),
 }

@@ -244,6 +244,15 @@ def test_sliced_round_takes_its_slowest_slice_and_join(store):
     assert measured.gets > 2 * 200
 
 
+def test_sliced_round_times_one_shard_and_bills_all(store):
+    with Native() as native, Functions() as functions:
+        bench = Bench(store, native, functions, RepeatedUpdates(layouts.small(2_600_000), 120))
+        measured = bench.run_sliced(Cell("ours", 4, 1769))
+    assert (measured.functions, measured.invocations) == (4, 6)
+    assert measured.billed_seconds > 2 * measured.function_seconds
+    assert measured.gets > 4 * 120
+
+
 @pytest.mark.parametrize(
     ("system", "fault"), [("ours", "differs from the float64 mean"), ("ours-int8", "wrong model")]
 )
