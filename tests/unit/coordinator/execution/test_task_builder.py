@@ -24,7 +24,10 @@ from support.round_kit import (
 
 from gradsharding._coordinator.execution.task_builder import TaskBuilder
 from gradsharding._coordinator.execution.update_urls import UpdateUrls
+from gradsharding._coordinator.planning.sizing.task_size import MAX_TASK_BYTES
 from gradsharding._coordinator.rounds.state.step import Calls
+from gradsharding.errors import RoundFailed
+from gradsharding.errors.reason import Reason
 from gradsharding_reducer.task import ReduceTask
 
 UPDATES = [f"{PREFIX}{number}.safetensors" for number in range(3)]
@@ -170,13 +173,9 @@ def test_deleted_file_excludes_its_own_update(bucket):
     assert excluded["key"] == f"{PREFIX}1/model.safetensors.index.json"
 
 
-@pytest.mark.parametrize(("url_bytes", "serializations"), [(500, 0), (5000, 1)])
-def test_only_a_task_that_may_be_too_large_is_serialized(
-    tasks, monkeypatch, url_bytes, serializations
-):
-    serialized = []
-    monkeypatch.setattr(ReduceTask, "to_json", lambda task: serialized.append(task) or b"")
-    tasks.signer.presign_get = lambda *_: "u" * url_bytes
-    vars(tasks.step.plan)["task_bytes"] = 1 << 20  # as with 1,400 updates
-    tasks.build(0)
-    assert len(serialized) == serializations
+def test_signatures_that_the_estimate_lacks_count_towards_a_tasks_limit(tasks):
+    assert tasks.step.plan.task_bytes < MAX_TASK_BYTES // 100
+    tasks.signer.presign_get = lambda *_: "u" * (MAX_TASK_BYTES // 2)
+    with pytest.raises(RoundFailed) as caught:
+        tasks.build(0)
+    assert caught.value.reason is Reason.TASK_TOO_LARGE
