@@ -26,7 +26,8 @@ def test_members_last_through_compressed_series_with_retention_on_imitated_aws(d
     # Each residual that is outstanding or dropped is at most half a quantization step, 6 / 254.
     play(desk, tolerance=0.1, compression="Int8", retention={"rounds": 2}, best=best)
     kept = [number for number in range(1, 8) if desk.bucket.stat(MODEL.format(round=number))]
-    assert kept == [6, 7]
+    # Rounds 2 and 5 score these two with other sites than the best model had, so either may be better.
+    assert kept == [1, 4, 6, 7]
 
 
 def test_sampled_series_finishes_with_an_earlier_site(desk):

@@ -84,7 +84,9 @@ def test_fedadam_series_succeeds(desk):
     assert np.abs(model - fedadam(initial, 2)).max() < 1e-5
     for key in ("2.safetensors", "2/state/momentum.safetensors", "2/state/variance.safetensors"):
         assert int(desk.bucket.stat(f"digits/{key}").etag.partition("-")[2]) >= 3, key
-    assert not [request for request in desk.store.requests if request.status == 403]
+    # upload-urls tries to copy through a URL, to see that the store refuses.
+    (refused,) = [request for request in desk.store.requests if request.status == 403]
+    assert refused.key.endswith("/urls-copy-nothing/own")
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,7 @@ site = os.environ["GRADSHARDING_SITE"]
 step = f"{site}-{os.environ['GRADSHARDING_ROUND']}"
 with open("steps", "a") as steps:
     print("begin", step, file=steps)
-Path(f"{site}.json").write_text(json.dumps(dict(os.environ)))
+Path(f"{site}.environment").write_text(json.dumps(dict(os.environ)))
 if Path(f"fail-{step}").exists():
     sys.exit("the data is \\x1b[31mmissing")
 if Path(f"hang-{step}").exists():
@@ -186,7 +186,7 @@ def test_failed_trial_resumes_with_edits_and_more_rounds(desk):
     assert "site-1" in Path("trial/report.html").read_text()
     assert "round 2: succeeded with 2 of 2 members" in output
     assert "s3://BUCKET/PREFIX/ --members site-0,site-1 --rounds 2 " in commands()
-    seen = json.loads(Path("site-1.json").read_text())
+    seen = json.loads(Path("site-1.environment").read_text())
     assert (seen["GRADSHARDING_SITE_INDEX"], seen["GRADSHARDING_SITE_COUNT"]) == ("1", "2")
     assert user_settings.items() <= seen.items()
     assert desk.processes() == []
