@@ -2,6 +2,7 @@
 
 import json
 import os
+import ssl
 import subprocess
 from collections import Counter
 from functools import partial
@@ -11,6 +12,7 @@ from urllib.parse import urlsplit
 
 from kubernetes import client, config
 from suites.many_series import figures, workload
+from urllib3.util import create_urllib3_context
 
 from gradsharding._shared.parallel import parallel_map
 from gradsharding.kube.runtime.api import GROUP, VERSION
@@ -27,13 +29,24 @@ class CommandFailed(Exception):
     """kubectl or Helm failed, for example because the operator's container is down."""
 
 
+def _connect(context: str) -> client.ApiClient:
+    api = config.new_client_from_config(os.environ.get("KUBECONFIG"), context)
+    pool_options = api.rest_client.pool_manager.connection_pool_kw
+    if pool_options["ca_certs"]:
+        # As kubectl does, accept a CA without keyUsage. Only the asynchronous client has a setting.
+        tls = create_urllib3_context(cert_reqs=pool_options["cert_reqs"])
+        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        pool_options["ssl_context"] = tls
+    return api
+
+
 class Release:
     """A Helm release and its namespace, which have the same name."""
 
     def __init__(self, context: str, name: str) -> None:
         self._context = context
         self.name = name
-        self.api = config.new_client_from_config(os.environ.get("KUBECONFIG"), context)
+        self.api = _connect(context)
         self._core = client.CoreV1Api(self.api)
         self._objects = client.CustomObjectsApi(self.api)
 
