@@ -82,9 +82,7 @@ def test_many_runs_match_predicted_memory(memory_mib, pair):
     sizing = tasks.sizing(memory_mib, 1, 300)
     parts = cut(runs, size, len(HEADER), sizing.part_bytes)
     load = tasks.heaviest([(0, size)], [len(parts)])
-    predicted = memory.Footprint(
-        header_bytes=len(HEADER), sources=sources, task_bytes=load.memory_bytes
-    ).predict_peak(sizing)
+    predicted = tasks.footprint(load.memory_bytes).predict_peak(sizing)
     with MemoryStore() as store:
         bucket = store.bucket("federation")
         bucket.put("update", bytes(size))
