@@ -191,3 +191,12 @@ def test_oversized_task_suggests_working_shard_count():
     assert fixed.shards > 1
     assert fixed.memory_mib > 96  # the same message suggests this too
     assert_runnable(planned(layout, people, fixed), fixed)
+
+
+def test_temporary_files_are_not_suggested_for_parts_that_s3_rejects():
+    layout = TensorLayout.of([("t", "F32", (90 * 2**40 // 4,))])
+    function = replace(BASE.function, memory_mib=128, timeout_seconds=300)
+    with pytest.raises(refusal.NoRemedy) as refused:
+        planned(layout, CROWD[:1], function)
+    assert refused.value.reason == "ModelTooLarge"
+    assert_no_remedy(refused.value)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from gradsharding._coordinator.planning.sizing import memory
 from gradsharding._coordinator.planning.sizing.memory import (
     MAX_MEMORY_MIB,
+    MAX_PART,
     MAX_PARTS,
     MAX_TIMEOUT_SECONDS,
 )
@@ -87,7 +88,7 @@ def within_limits(request: SizingRequest) -> SizingRequest:
     remaining = _refusals(in_files)
     if not remaining:
         return in_files
-    if any(refusal.has_no_remedy for refusal in remaining):
+    if request.least_part > MAX_PART or any(refusal.has_no_remedy for refusal in remaining):
         raise failure
     settings = ", and ".join(refusal.setting for refusal in remaining)
     alternative = f"or, to keep the parts in temporary files, set only {settings}"
