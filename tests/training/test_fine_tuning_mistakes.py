@@ -203,7 +203,7 @@ def test_labels_are_marked_only_with_their_head(tmp_path):
 
 def test_labels_of_an_adapter_are_marked(tmp_path):
     model = get_peft_model(classifier(), LoraConfig(task_type="SEQ_CLS"))
-    model.save_pretrained(tmp_path / "adapter")
+    model.save_pretrained(tmp_path / "adapter", save_embedding_layers=False)
     load_aggregate(model, tmp_path / "adapter")
     assert labels_of(model, tmp_path).startswith("bad, good")
     assert not labels_of(model, tmp_path, exclude=["*.classifier.*"])
@@ -217,7 +217,7 @@ def test_adapter_without_the_head_has_no_labels(tmp_path, targets):
     )
     lora = LoraConfig(r=len(USUAL), target_modules=targets)
     model = get_peft_model(DistilBertForSequenceClassification(config), lora)
-    model.save_pretrained(tmp_path / "adapter")
+    model.save_pretrained(tmp_path / "adapter", save_embedding_layers=False)
     load_aggregate(model, tmp_path / "adapter")
     assert not labels_of(model, tmp_path)
 
