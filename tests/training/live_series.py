@@ -103,7 +103,7 @@ class LiveSeries:
             spec["template"]["output"]["configFrom"] = "sites/0/"
             for path in initial.glob("*.json"):
                 self.bucket.put(f"sites/0/{path.name}", path.read_bytes())
-            metadata = config_metadata(initial)
+            metadata = {"format": "pt", **config_metadata(initial)}
             initial = safetensors.torch.load_file(initial / "model.safetensors")
         self._resource = {
             "apiVersion": "gradsharding.dev/v1alpha1",

@@ -22,6 +22,9 @@ from gradsharding.errors import UpdateError
 from gradsharding.formats.metadata.preparation import LABELS
 from gradsharding.torch import save_update
 
+# Older PEFT warns when it saves the adapter of a new model.
+pytestmark = pytest.mark.filterwarnings("ignore:Could not find a config file")
+
 __all__ = ["bucket", "store"]
 
 START = "start/model.safetensors"

@@ -45,6 +45,7 @@ def train(series, models):
     return loaded
 
 
+@pytest.mark.skipif(torch.__version__ < "2.10", reason="it cannot compile on Python 3.14")
 def test_compiled_model_follows_the_global_models_without_recompiling(start_series):
     graphs = []
 

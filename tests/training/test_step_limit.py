@@ -91,6 +91,8 @@ def test_second_train_resumes_beyond_the_epochs(start_series, tmp_path):
     settings = {"save_strategy": "steps", "save_steps": 10, **warmup(0.2)}
     plain = make_trainer(tmp_path / "plain", tiny_gpt2(), max_steps=30, **settings)
     plain.train()
+    # With transformers 4, even a plain Trainer ends elsewhere if it resumes within an epoch.
+    plain.train(resume_from_checkpoint=str(tmp_path / "plain/checkpoint-20"))
     series = start_series(tiny_gpt2(), ["north"], 3)
     crashes = [23]
 
@@ -142,6 +144,7 @@ def test_own_schedule_that_suffices_is_left_alone(start_series, tmp_path, caplog
     assert told(caplog) == []
 
 
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")  # transformers 4
 def test_layerwise_schedule_is_never_run_past_the_epochs(start_series, tmp_path, monkeypatch):
     # AdamW stands in for GaLore's optimizers. The hooks and their schedules are the Trainer's own.
     names = ["GaLoreAdamW", "GaLoreAdamW8bit", "GaLoreAdafactor"]
