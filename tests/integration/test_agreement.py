@@ -135,6 +135,9 @@ def test_plans_are_runnable_and_suggested_fixes_work(seed, rounds):
         try:
             plan = planned(layout, people, function)
         except refusal.NoRemedy as failure:
+            if "S3 accepts at most 5 GiB" in failure.message:  # the store's limit, not a setting's
+                assert layout.size > memory.MAX_PARTS * memory.MAX_PART * 0.99
+                continue
             assert_no_remedy(failure)
             most = replace(
                 function,
