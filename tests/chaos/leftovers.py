@@ -9,6 +9,7 @@ from chaos.history import MANIFEST_SUFFIX
 from support.e2e.training import NAMES, POINTER, model_key
 
 from gradsharding._coordinator.rounds.views import ANYONE, view_key
+from gradsharding._shared.documents.status_notice import status_key
 from gradsharding._shared.secure.phases import Phase, message_key, published_key
 
 CLEANUP_SECONDS = 30
@@ -65,6 +66,7 @@ def _kept_keys(rounds):
         keys.add(model_key(number) + ".series.json")
         keys.add(model_key(number) + ".sites.series.json")
         keys.update(view_key(model_key(number), name) for name in (ANYONE, *NAMES))
+        keys.update(status_key(f"training/{number}/updates/", name) for name in NAMES)
         keys.add(f"training/{number}/updates.owner.series.json")
     return keys
 
