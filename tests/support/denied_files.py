@@ -2,6 +2,7 @@
 
 import errno
 import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ def deny(monkeypatch):
 
         monkeypatch.setattr(os, "stat", guarded(os.stat))
         monkeypatch.setattr(Path, "open", guarded(Path.open))
-        assert not denied.exists()
+        if sys.platform != "win32":  # there, exists() does not call os.stat
+            assert not denied.exists()
 
     return deny
