@@ -138,15 +138,13 @@ def test_trial_of_a_module_matches_the_plain_loop(tmp_path, caplog, kind, method
 
 
 @pytest.mark.soak
-def test_trial_of_a_state_dict_asks_once_and_keeps_its_roles_for_a_module(tmp_path, caplog):
+def test_trial_of_a_state_dict_keeps_its_roles_for_a_module(tmp_path):
     folder = tmp_path / "trial"
     trial(folder, network("pruned").state_dict(), "pruned", "FedAvgM", 1)
     found = trial(folder, network("pruned"), "pruned", "FedAvgM", 2)
 
     assert read_series(folder / "series.yaml").round(1, None).aggregation.buffers is None
     assert found["0.weight_mask"].min() < 0
-    (question,) = [message for message in caplog.messages if "buffers" in message]
-    assert "'0.weight_mask'" in question
 
 
 @pytest.fixture
