@@ -66,7 +66,6 @@ def _kept_keys(rounds):
         keys.add(model_key(number) + ".series.json")
         keys.add(model_key(number) + ".sites.series.json")
         keys.update(view_key(model_key(number), name) for name in (ANYONE, *NAMES))
-        keys.update(status_key(f"training/{number}/updates/", name) for name in NAMES)
         keys.add(f"training/{number}/updates.owner.series.json")
     return keys
 
@@ -79,10 +78,17 @@ def _transcript_keys(rounds):
             yield from (message_key(prefix, phase, name) for name in NAMES)
 
 
+def _status_keys(rounds):
+    for number in range(1, rounds + 1):
+        yield from (status_key(f"training/{number}/updates/", name) for name in NAMES)
+
+
 def _objects(bucket, rounds, is_secure):
     kept = _kept_keys(rounds)
     if is_secure:
         kept.update(_transcript_keys(rounds))
+    else:  # secure sites send no status notices
+        kept.update(_status_keys(rounds))
     round_stores = tuple(f"{model_key(number)}.round/" for number in range(1, rounds + 1))
     without_document = set(NAMES)
     for info in bucket.list(""):

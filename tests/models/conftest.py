@@ -1,7 +1,8 @@
 """Train real models, aggregate them, load the result with the model's own library, and run it.
 
 ``make models`` runs this directory with the packages of ``.venv-torch`` on ``PYTHONPATH``, so one
-process has PyTorch, pytest and the SDK. Other targets cannot import PyTorch and collect nothing here.
+process has PyTorch, pytest and the SDK. ``make torch-oldest`` runs the MONAI example likewise.
+Other targets cannot import PyTorch and collect nothing here.
 Pretrained models come from the Hugging Face Hub on first use.
 """
 

@@ -1,7 +1,7 @@
 """Train tiny models with ``gradsharding.training``, in real series on a real store.
 
-``make training`` runs this directory with the packages of ``.venv-torch`` on ``PYTHONPATH``. Other
-targets cannot import PyTorch and collect nothing here.
+``make training`` runs this directory with the packages of ``.venv-torch`` on ``PYTHONPATH``, and
+``make torch-oldest`` with older ones. Other targets cannot import PyTorch and collect nothing here.
 
 Importing PyTorch takes seconds, so a site of one process runs as a thread of the test, and each
 start of ``torchrun`` serves many checks.

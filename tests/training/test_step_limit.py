@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+import transformers
 from torch.optim.lr_scheduler import LambdaLR
 from training.trainers import BeforeStep, assert_holds, logged, make_trainer, tiny_gpt2, told
 from transformers import ProgressCallback, TrainingArguments
@@ -91,8 +92,9 @@ def test_second_train_resumes_beyond_the_epochs(start_series, tmp_path):
     settings = {"save_strategy": "steps", "save_steps": 10, **warmup(0.2)}
     plain = make_trainer(tmp_path / "plain", tiny_gpt2(), max_steps=30, **settings)
     plain.train()
-    # With transformers 4, even a plain Trainer ends elsewhere if it resumes within an epoch.
-    plain.train(resume_from_checkpoint=str(tmp_path / "plain/checkpoint-20"))
+    if transformers.__version__.startswith("4."):
+        # Even a plain Trainer of that version ends elsewhere if it resumes within an epoch.
+        plain.train(resume_from_checkpoint=str(tmp_path / "plain/checkpoint-20"))
     series = start_series(tiny_gpt2(), ["north"], 3)
     crashes = [23]
 
