@@ -200,7 +200,7 @@ def test_missing_role_points_to_policies(offline, capsys):
     ("arguments", "expected_text"),
     [
         (["--clients", "0"], "1000, got 0"),
-        (["--from-memory", "200"], "invalid choice: 200"),
+        (["--from-memory", "200"], "invalid choice: '200'"),
     ],
 )
 def test_invalid_option_is_rejected(arguments, expected_text, capsys):
