@@ -13,6 +13,10 @@ from nvflare.private.fed import authenticator
 from nvflare.private.fed.app.simulator.simulator_runner import SimulatorRunner
 from safetensors.torch import load_file
 
+# NVFlare would find this address by connecting a socket to one outside this machine.
+# The simulator's process imports this file again, but does not call main.
+authenticator._get_client_ip = lambda: "127.0.0.1"
+
 
 def main(model: str) -> int:
     """Export the job and run it."""
@@ -34,8 +38,6 @@ def main(model: str) -> int:
         client_memory_gc_rounds=1,
     )
     recipe.export("jobs")
-    # NVFlare would find this address by connecting a socket to one outside this machine.
-    authenticator._get_client_ip = lambda: "127.0.0.1"
     return SimulatorRunner("jobs/fedavg", "workspace", n_clients=1, threads=1).run()
 
 

@@ -18,6 +18,10 @@ from nvflare.recipe.fedavg import FedAvgRecipe
 from nvflare_persistor import TensorPersistor
 from workload import QUANTIZER_VARIABLE, SITES, Workload
 
+# NVFlare would find this address by connecting a socket to one outside this machine.
+# The simulator's process imports this file again, but does not call main.
+authenticator._get_client_ip = lambda: "127.0.0.1"
+
 
 class Deployer(SimulatorDeployer):
     """The simulator has no setting for these addresses, which the relays need."""
@@ -58,8 +62,6 @@ def main(port: int, links: list[str]) -> int:
     if quantizer := os.environ.get(QUANTIZER_VARIABLE):
         add_quantizer(recipe, quantizer)
     recipe.export("jobs")
-    # NVFlare would find this address by connecting a socket to one outside this machine.
-    authenticator._get_client_ip = lambda: "127.0.0.1"
     runner = SimulatorRunner(
         "jobs/fedavg", "workspace", n_clients=SITES, threads=SITES, log_config="concise"
     )
