@@ -117,16 +117,18 @@ def plan_named_save(
     Args:
         state: The model's tensors.
         shapes: The shapes of the file's tensors. If there are none, the model's names are used.
-        is_selected: Whether to include a tensor, given its name in the update.
+        is_selected: Whether the series shares a tensor, given its name in the update. One that the
+            file lacks is not written, but its tie is stated.
         chunk_bytes: How much to copy from a device at a time.
 
     Raises:
         UpdateError: A tensor cannot be aggregated.
     """
     naming = naming_of(state, shapes) if shapes else Naming()
-    ordered = naming.to_file(state, lambda names: is_selected(names[0]))
+    selected = naming.to_file(state, lambda names: names[0] in shapes or is_selected(names[0]))
+    ordered = {name: selected[name] for name in selected if name in shapes or not shapes}
     tensors = without_ties(dict(sorted(ordered.items())), ordered, shapes)
-    return _plan(state, ordered, tensors, naming, {}, chunk_bytes)
+    return _plan(state, selected, tensors, naming, {}, chunk_bytes)
 
 
 def _plan(

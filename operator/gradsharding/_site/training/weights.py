@@ -188,12 +188,7 @@ class Weights:
     def save(self, offer: Offer, num_examples: int | None) -> None:
         """Write the shared tensors to the offer's update on rank 0. Raises UpdateError."""
         state = state_of(self._model)
-        selection = offer.selection
-
-        def is_shared(name: str) -> bool:
-            return name in self._file_shapes if self._file_shapes else selection.takes(name)
-
-        plan = plan_named_save(state, self._file_shapes, is_shared, PIECE_BYTES)
+        plan = plan_named_save(state, self._file_shapes, offer.selection.takes, PIECE_BYTES)
         has_shards = any(map(is_sharded, state.tensors.values()))
 
         def finish_gathers() -> None:
