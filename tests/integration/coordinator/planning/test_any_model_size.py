@@ -166,10 +166,17 @@ def test_part_that_cannot_pass_the_disk_in_time_is_rejected():
     assert raised.value.reason == Reason.METHOD_NEEDS_MEMORY
 
 
-def test_part_above_the_limit_of_s3_is_rejected():
+@pytest.mark.parametrize("memory_mib", [128, 10_240], ids=["in a file", "in memory"])
+def test_part_above_the_limit_of_s3_is_rejected(memory_mib):
     with pytest.raises(RoundFailed, match=r"6\.0 GiB") as raised:
-        around_frozen_layers(6 << 30, timeoutSeconds=900)
+        around_frozen_layers(6 << 30, memoryMiB=memory_mib, timeoutSeconds=900)
     assert raised.value.reason == Reason.MODEL_TOO_LARGE
+
+
+def test_part_just_below_the_limit_of_s3_fits_in_memory():
+    plan = around_frozen_layers(memory.MAX_PART - (1 << 20), memoryMiB=10_240, timeoutSeconds=900)
+    assert not plan.sizing.has_parts_in_files
+    assert memory.MAX_PART - (1 << 20) < max(plan.longest_parts) <= memory.MAX_PART
 
 
 def test_patch_whose_header_no_site_would_read_is_rejected():
