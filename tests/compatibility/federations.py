@@ -133,6 +133,12 @@ class Recording:
             assert time.monotonic() < deadline, pattern
             time.sleep(0.05)
 
+    def wait_for_pointer_field(self, name):
+        deadline = time.monotonic() + PATIENCE
+        while POINTER not in self.store.objects or name not in self._pointer():
+            assert time.monotonic() < deadline, name
+            time.sleep(0.05)
+
     def save(self, state):
         """Save the store under this name, and return the recording with the sites' files."""
         with self.store.lock:

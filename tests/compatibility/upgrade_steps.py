@@ -3,10 +3,7 @@
 from compatibility.superset import breaks
 
 # Parts of the reported lines. A user who meets one finds it in the changelog's upgrade steps.
-ANNOUNCED = (
-    "/options/--python/enum: 3.12 was removed",
-    "/options/--python/enum: 3.13 was removed",
-)
+ANNOUNCED = ()
 
 
 def unannounced_breaks(released, current):

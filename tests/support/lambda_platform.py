@@ -65,7 +65,8 @@ class FakeLambda:
             def do_POST(self):
                 fake.paths.append(self.path)
                 fake.headers.append(self.headers)
-                fake.bodies.append(self.rfile.read(int(self.headers["content-length"])))
+                self.body = self.rfile.read(int(self.headers["content-length"]))
+                fake.bodies.append(self.body)
                 if callable(fake.response):
                     fake.response(self)
                 else:
