@@ -93,3 +93,7 @@ def test_dev_includes_the_accountant_where_it_has_wheels(python, is_included):
 @pytest.mark.parametrize("name", ["dev", "operator", "reducer", "client", "torch", "fuzz"])
 def test_environments_that_run_secure_aggregation_have_cryptography(name):
     assert re.search(r"(?m)^cryptography==", (ROOT / f"requirements/{name}.lock").read_text())
+
+
+def test_functions_can_return_bf16_with_the_extra_of_join():
+    assert "ml-dtypes" in {requirement.name for requirement in applicable(EXTRAS["cli"])}
