@@ -18,6 +18,7 @@ from gradsharding._site.flower_apps.project import (
 )
 from gradsharding._site.joining.errors import SetupError, TrainerCrashed
 from gradsharding._site.joining.functions import without_promotion
+from gradsharding._site.joining.garbage import collect_garbage
 from gradsharding._site.joining.loading import load_instance
 from gradsharding._site.joining.weights import Weights, as_arrays
 from gradsharding.errors import UpdateError
@@ -77,6 +78,7 @@ class Node:
                 reply = self._client(message, context)
         except (Exception, SystemExit) as error:
             raise TrainerCrashed(f"{subject} raised {type(error).__name__}: {error}") from error
+        collect_garbage()
         if not isinstance(reply, records.Message):
             raise TrainerCrashed(f"{subject} returned {type(reply).__name__}, not a Message")
         if reply.has_error():

@@ -16,6 +16,7 @@ from gradsharding._shared.documents.evaluation import evaluated_model
 from gradsharding._site.joining.errors import SetupError, TrainerCrashed, TrainerFailed
 from gradsharding._site.joining.events import Problem
 from gradsharding._site.joining.finished_update import FinishedUpdate
+from gradsharding._site.joining.garbage import collect_garbage
 from gradsharding._site.joining.trainer import NoUpdate, Scores, Task
 from gradsharding._site.joining.weights import (
     Weights,
@@ -273,11 +274,13 @@ def _call(function: Callable[..., object], place: str, *arguments: object) -> ob
     # The site's paths may be relative, so a change of directory must end with the call.
     with chdir(Path.cwd()):
         try:
-            return function(*arguments)
+            result = function(*arguments)
         except (Exception, SystemExit) as error:  # sys.exit(0) must not pass for a finished series
             detail = f": {error}" if str(error) else ""
             message = f"{_name_of(function)} raised {type(error).__name__} {place}{detail}"
             raise TrainerCrashed(message) from error
+    collect_garbage()
+    return result
 
 
 def _parse_result(result: object) -> tuple[Weights, int, object]:

@@ -208,7 +208,7 @@ def copy_into(target: torch.Tensor, read: Reader, *, is_added: bool) -> None:
 def write_back(
     model: torch.nn.Module, written: Mapping[str, torch.Tensor], path: str | Path
 ) -> list[str]:
-    """Load those of the ``written`` tensors that were only copies. Call this on every rank.
+    """End a load, and load the ``written`` tensors that were only copies. Call it on every rank.
 
     ``state_dict`` may compute a tensor on each call, such as a part of a fused matrix or the scale
     of a quantized module. Only ``load_state_dict`` knows where its values belong.
@@ -216,6 +216,10 @@ def write_back(
     Returns:
         The names that the model did not take, about which it warns.
     """
+    import torch
+
+    # Inside an autocast block, layers would go on using their casts of the earlier weights.
+    torch.clear_autocast_cache()
     stored = {identity(tensor) for tensor in (*model.parameters(), *model.buffers())}
     suspects = [name for name, tensor in written.items() if identity(tensor) not in stored]
     if not suspects:

@@ -67,6 +67,7 @@ class LocalValues:
                 values = torch.empty(piece.shape, dtype=piece.dtype, device="cpu")
                 self._file.readinto(_bytes_of(values))  # type: ignore[attr-defined]
                 piece.copy_(values)
+        torch.clear_autocast_cache()  # which holds casts of the discarded values
 
     def close(self) -> None:
         """Delete the copy."""

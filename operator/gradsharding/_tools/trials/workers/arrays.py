@@ -26,7 +26,7 @@ def memory_of(value: Any) -> NDArray[Any] | None:
     if type(value) is getattr(sys.modules.get("torch"), "TypedStorage", None):
         storage = value._untyped_storage  # The public methods warn of their deprecation.
         if storage.device.type == "cpu" and storage.nbytes():
-            return _bytes_at(storage.data_ptr(), storage.nbytes())
+            return bytes_at(storage.data_ptr(), storage.nbytes())
     return None
 
 
@@ -110,7 +110,7 @@ def _bounds(array: NDArray[Any]) -> tuple[int, int]:
 
 def _spanning(arrays: list[NDArray[Any]]) -> NDArray[Any]:
     starts, ends = zip(*map(_bounds, arrays), strict=True)
-    return _bytes_at(min(starts), max(ends) - min(starts))
+    return bytes_at(min(starts), max(ends) - min(starts))
 
 
 def _share_elements(arrays: list[NDArray[Any]]) -> bool:
@@ -120,7 +120,8 @@ def _share_elements(arrays: list[NDArray[Any]]) -> bool:
     return any(np.shares_memory(*pair) for pair in combinations(arrays[:_MAX_COMPARED], 2))
 
 
-def _bytes_at(address: int, size: int) -> NDArray[Any]:
+def bytes_at(address: int, size: int) -> NDArray[Any]:
+    """View memory of the CPU. Keep its owner while using it."""
     memory = (ctypes.c_ubyte * size).from_address(address)
     return np.frombuffer(memoryview(memory), np.uint8)
 

@@ -72,6 +72,8 @@ class Contents(Pickler):
         if type(value) is np.memmap and value.mode == "w+":
             self.created_files.add(str(value.filename))
         memory = arrays.memory_of(value)
+        if memory is None and type(value) is self._storage_type:
+            return self._reduce_storage(value)
         if memory is None or arrays.reduce_mapped(memory):
             return super().reducer_override(value)
         key = arrays.identity_of(value)
@@ -79,6 +81,17 @@ class Contents(Pickler):
             self.memories[key] = memory
             self._hash.update(memory.ravel().view(np.uint8).data)
         return tuple, (value.dtype, memory.shape, memory.flags.writeable)
+
+    def _reduce_storage(self, storage: Any) -> tuple[Any, ...]:
+        """Describe a storage on a GPU, or an empty one. Its own pickle has its address."""
+        untyped = storage._untyped_storage
+        key = arrays.identity_of(storage)
+        if key not in self.objects:
+            self.objects[key] = storage
+            on_cpu = untyped.cpu()
+            if on_cpu.nbytes():
+                self._hash.update(arrays.bytes_at(on_cpu.data_ptr(), on_cpu.nbytes()).data)
+        return tuple, (storage.dtype, untyped.device, untyped.nbytes())
 
     def _is_in_module(self, function: FunctionType) -> bool:
         return function.__globals__.get("__name__") != "__main__"

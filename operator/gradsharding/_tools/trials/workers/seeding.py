@@ -5,8 +5,10 @@ import random
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from copy import copy
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
+from typing import Any
 
 import numpy as np
 
@@ -44,7 +46,20 @@ def preserving_generators() -> Iterator[None]:
             stack.callback(torch.set_rng_state, torch.get_rng_state())
             if torch.cuda.is_initialized():
                 stack.callback(torch.cuda.set_rng_state_all, torch.cuda.get_rng_state_all())
+            else:
+                # Reading the state would start CUDA, and so fix the devices that it can see.
+                stack.callback(_restore_cuda_seeds, torch.cuda, copy(torch.cuda._lazy_seed_tracker))
         yield
+
+
+def _restore_cuda_seeds(cuda: Any, earlier: Any) -> None:
+    """Restore the seeds that PyTorch had queued for the start of CUDA, or else a random one."""
+    if not cuda.is_initialized():
+        cuda._lazy_seed_tracker = earlier
+        return
+    cuda.seed_all()
+    for apply_seed, _traceback in filter(None, earlier.get_calls()):
+        apply_seed()
 
 
 def _remove_torch_seeder() -> None:
