@@ -33,7 +33,7 @@ class CNN(nn.Module):
 
     def forward(self, images: torch.Tensor) -> torch.Tensor:
         """Return each image's scores for the ten classes."""
-        if torch.backends.mkldnn.is_available():
+        if images.is_cpu and torch.backends.mkldnn.is_available():
             images = images.to_mkldnn()  # the same values, in a layout that is faster on CPUs
         features = self.features(images).to_dense()
         return self.classifier(features)

@@ -14,6 +14,7 @@ from torch.utils.data import TensorDataset
 from gradsharding.training import Round, Site
 
 BATCH_SIZE = 64
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
 
 
 def main() -> None:
@@ -39,7 +40,7 @@ def main() -> None:
     test_set = as_tensors(images[index::count], labels[index::count])
 
     torch.set_flush_denormal(True)  # CPUs are very slow with gradients below 1e-38
-    model = CNN()
+    model = CNN().to(DEVICE)
     with Site(model) as site:
         for current in site.rounds():
             evaluate(site, model, test_set)
@@ -60,8 +61,8 @@ def main() -> None:
 
 def as_tensors(images: np.ndarray, labels: np.ndarray) -> TensorDataset:
     """Return the examples with one channel of pixels from 0 to 1."""
-    pixels = torch.tensor(images).unsqueeze(1) / 255
-    return TensorDataset(pixels, torch.tensor(labels))
+    pixels = torch.tensor(images, device=DEVICE).unsqueeze(1) / 255
+    return TensorDataset(pixels, torch.tensor(labels, device=DEVICE))
 
 
 def train(

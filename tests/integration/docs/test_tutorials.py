@@ -47,6 +47,7 @@ def test_custom_method_guide_runs_twice(tmp_path):
 @pytest.mark.soak
 def test_simulation_continues_with_more_rounds(tmp_path):
     text = (ROOT / "docs/guides/simulate.md").read_text()
+    text = re.sub(r"(?s)## Use GPUs.*?\n(?=## )", "", text)  # tests/gpu runs that section
     output = run_with_python(text, tmp_path)
     assert promised_output(text) in output
     assert "[7. 7. 7. 7.]" in output

@@ -4,6 +4,7 @@ from pathlib import Path
 
 from gradsharding._shared.secure.roster import MAX_MEMBERS, MIN_MEMBERS
 from gradsharding._tools.session.arguments import UsageError
+from gradsharding._tools.trials.gpus import check_gpus
 from gradsharding._tools.trials.job import EVALUATOR, Job
 from gradsharding.api.fields import Fields
 from gradsharding.api.members import read_members
@@ -16,6 +17,7 @@ def check_job(job: Job, directory: Path) -> None:
     _check_sites(job)
     _check_sample(job)
     _check_method(job)
+    check_gpus(job)
     if job.is_secure and (job.function is not None or job.test is not None):
         raise UsageError(
             "--secure cannot be used with --function or --test, because each secure site needs "

@@ -30,6 +30,12 @@ from gradsharding.trials import simulate
         ({"rounds": -1}, "rounds"),
         ({"rounds": 0}, "`evaluate` or `test`"),
         ({"workers": True}, "workers"),
+        ({"gpus": 2}, "gpus"),
+        ({"gpus": "0,1"}, "gpus"),
+        ({"gpus": []}, "gpus"),
+        ({"gpus": [0, -1]}, "gpus"),
+        ({"gpus": [0], "workers": 0}, "gpus.*workers=0"),
+        ({"gpus": [0, 2]}, "`gpus` has 2.*'4,6'"),
         ({"buffers": "*.variance"}, "buffers"),
         ({"exclude": "head.*"}, "exclude"),
         ({"settings": {"optimizer": object()}}, "settings"),
@@ -37,7 +43,8 @@ from gradsharding.trials import simulate
         ({"compression": 8}, "compression"),
     ],
 )
-def test_invalid_argument_is_named(tmp_path, mistake, named):
+def test_invalid_argument_is_named(tmp_path, monkeypatch, mistake, named):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,6")
     valid = {
         "initial": {"w": np.zeros(2, "f4")},
         "train": lambda weights, _site: (weights, 1, {}),

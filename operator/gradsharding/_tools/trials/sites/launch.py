@@ -10,6 +10,7 @@ from gradsharding._site.flower_apps.instructions import KEEPS_ARRAYS, REPLIES
 from gradsharding._site.flower_apps.project import SERVER_SCORES
 from gradsharding._tools.trials import wrapper
 from gradsharding._tools.trials.folder import TrialFolder
+from gradsharding._tools.trials.gpus import MEMORY_ON_DEMAND, gpu_variables
 from gradsharding._tools.trials.job import Job, option_arguments
 from gradsharding._tools.trials.processes import GRADSHARDING, Launch
 from gradsharding_reducer.network import store_folders
@@ -26,6 +27,7 @@ def site_launch(job: Job, folder: TrialFolder, name: str, fingerprint: str | Non
     """
     site = folder.site(name)
     environment = shared_environment(job) | own_variables(job, folder, name)
+    environment |= gpu_variables(job, job.sites.index(name))
     if job.script is None:
         return Launch(_join_command(job, folder, name, fingerprint), environment, site.log)
     # The empty values hide any that the user has set for a real federation.
@@ -46,7 +48,7 @@ def shared_environment(job: Job) -> dict[str, str]:
         defaults["OMP_NUM_THREADS"] = str(max(1, usable_cores() // job.trainers_at_once))
     else:
         defaults |= _REPRODUCIBLE
-    return {**defaults, **os.environ, **store_folders.variables()}
+    return {**defaults, **MEMORY_ON_DEMAND, **os.environ, **store_folders.variables()}
 
 
 def own_variables(job: Job, folder: TrialFolder, name: str) -> dict[str, str]:

@@ -5,12 +5,14 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from threading import Event
 
+from gradsharding._site.joining.garbage import unfreezing
 from gradsharding._tools.running.series_loop import ServeSites
 from gradsharding._tools.trials.errors import TrialFailed
 from gradsharding._tools.trials.folder import TrialFolder
+from gradsharding._tools.trials.gpus import explaining_gpu_memory, gpu_variables
 from gradsharding._tools.trials.job import Job
 from gradsharding._tools.trials.sites.initial_model import initial_values_path, tensor_order
 from gradsharding._tools.trials.sites.launch import own_variables, shared_environment
@@ -82,11 +84,13 @@ def worker_sites(
             sites,
             workers=job.trainers_at_once,
             environment=shared_environment(job),
+            worker_variables=partial(gpu_variables, job),
             log=folder.workers_log,
             invite=invite_once,
             warn=warn,
         )
-    with spare_folder(folder.spares), serving as serve:
+    after_calls = nullcontext() if caller is None else unfreezing()
+    with explaining_gpu_memory(job), spare_folder(folder.spares), serving as serve, after_calls:
         for site in sites:
             # Most sites are invited once they are sampled. But an evaluator needs the first model,
             # and a round would not start for sites whose earlier invitations have expired.

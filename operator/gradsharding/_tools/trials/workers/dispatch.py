@@ -29,6 +29,7 @@ def dispatching(
     *,
     workers: int,
     environment: Mapping[str, str],
+    worker_variables: Callable[[int], Mapping[str, str]],
     log: Path,
     invite: Callable[[str], object],
     warn: Callable[[str, str], object],
@@ -44,6 +45,7 @@ def dispatching(
         environment,
         log,
         work.seed,
+        worker_variables=worker_variables,
         functions=[given for given in (work.train, work.score, work.test) if callable(given)],
         warn=lambda task, warning: warn(task.site.name, warning),
     ) as submit:

@@ -41,6 +41,7 @@ def worker_pool[Task, Result](
     log: Path,
     seed: int,
     *,
+    worker_variables: Callable[[int], Mapping[str, str]] = lambda _index: {},
     functions: Collection[object] = (),
     warn: Callable[[Task, str], object] = lambda _task, _warning: None,
 ) -> Iterator[Callable[[Task], Future[Result]]]:
@@ -48,6 +49,7 @@ def worker_pool[Task, Result](
 
     ``handle`` is sent to each worker once. Raises UsageError if it cannot be serialized, naming the
     one of its ``functions`` that is at fault. ``warn`` is told how a worker differs from the caller.
+    ``worker_variables`` adds to the environment of the worker with that index.
     """
     pool_id = secrets.token_hex(16)
     environment = {**environment, _POOL_VARIABLE: pool_id}
@@ -79,8 +81,8 @@ def worker_pool[Task, Result](
     packed = pack(handle, functions)
     with guarding(None, pool_id, _POOL_VARIABLE):
         try:
-            for _ in range(count):
-                workers.append(_Worker(environment, log))
+            for index in range(count):
+                workers.append(_Worker({**environment, **worker_variables(index)}, log))
                 threads.submit(prepare, workers[-1], packed)
             del packed  # It may hold a whole data set.
             yield lambda task: threads.submit(run, task)
