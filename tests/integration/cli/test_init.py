@@ -236,19 +236,6 @@ def test_mlx_adapter_keeps_its_name(init, bucket, prefix):
     assert init("first.safetensors", "-o", "other.yaml")[0] == 4
 
 
-def test_mlx_adapter_keeps_the_name_that_an_earlier_release_stored(init, bucket, prefix):
-    weights = MLX["adapters.safetensors"]
-    earlier = write_folder(
-        {"model.safetensors": weights, "adapter_config.json": MLX["adapter_config.json"]}
-    )
-    assert init(earlier)[0] == 0
-    before = stored(bucket, prefix)
-    (earlier / "model.safetensors").rename(earlier / "adapters.safetensors")
-    assert init(earlier)[0] == 0
-    assert stored(bucket, prefix) == before
-    assert read_series().round(1, None).output.key == f"{prefix}1/model.safetensors"
-
-
 def test_repeating_init_sends_only_missing_files(init, bucket, prefix):
     model = sharded_folder()
     init(model)
@@ -534,27 +521,13 @@ def test_init_says_what_the_series_will_store(init, options, total):
     assert total in out + err
 
 
-def without_order(body):
-    """Return the model as releases up to 0.11.0 stored it, if they wrote its header."""
-    start = 8 + int.from_bytes(body[:8], "little")
-    header = re.sub(rb',?"tensor_order":"[^"]*"', b"", body[8:start]).rstrip()
-    header += b" " * (-len(header) % 8)
-    return len(header).to_bytes(8, "little") + header + body[start:]
-
-
 @pytest.mark.parametrize("model", ["initial.npz", "first.safetensors", "model"])
-def test_repeated_init_accepts_a_model_with_or_without_its_order(init, bucket, prefix, model):
+def test_repeated_init_accepts_a_model_that_it_stored_with_its_order(init, bucket, model):
     np.savez("initial.npz", weight=np.ones(2), bias=np.zeros(2))
     sharded_folder()
     assert [init(model)[0] for _ in range(2)] == [0, 0]
     key = read_series().initial_model
     assert b"tensor_order" in bucket.get(key)
-
-    is_copied = model.endswith(".safetensors")
-    earlier = Path(model).read_bytes() if is_copied else without_order(bucket.get(key))
-    bucket.put(key, earlier)
-    assert init(model)[0] == 0
-    assert bucket.get(key) == earlier
 
 
 def test_order_is_added_with_the_format_that_loaders_then_require(init, bucket):

@@ -3,13 +3,15 @@
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from gradsharding._shared.transfer_sizes import PART_BYTES
 from gradsharding._site.transport.connection.access import Access
 from gradsharding._site.transport.objects.options import Progress, UploadOptions
+from gradsharding._site.transport.objects.receiving import source_of
 from gradsharding._site.transport.objects.sending import send
+from gradsharding._site.transport.objects.shard_layout import read_stored_header
 from gradsharding._site.transport.objects.stored import Destination, KeyExists
 from gradsharding._site.transport.sources.content import (
     Content,
@@ -36,12 +38,12 @@ from gradsharding._site.transport.sources.shards import (
 )
 from gradsharding.errors import ModelWarning, StoreRefused, UpdateError
 from gradsharding.errors.reason import WarningCode
-from gradsharding.formats import HEADER_LIMIT, TensorEntry, npy, safetensors
+from gradsharding.formats import HEADER_LIMIT, TensorEntry, UpdateHeader, npy, safetensors
 from gradsharding.formats.header import listed
 from gradsharding.formats.metadata.buffers import BUFFERS, mark_in
 from gradsharding.formats.metadata.content import is_marked_deltas
 from gradsharding.formats.metadata.encoding import not_a_model
-from gradsharding.formats.metadata.loaders import ORDER, TORCHAO_NAMES, ties
+from gradsharding.formats.metadata.loaders import ORDER, TORCHAO_NAMES
 from gradsharding.formats.metadata.order import (
     SAVED_ORDER,
     in_marked_order,
@@ -162,14 +164,6 @@ def find_initial_model(source: Path, entry_points: Collection[str], max_bytes: i
     return InitialModel(name, weights, config, metadata, warnings)
 
 
-def with_stored_name(model: InitialModel, store: Access, folder: str) -> InitialModel:
-    """Keep the name under which releases up to 0.9.0 stored an MLX adapter. Raises StoreError."""
-    former = "model.safetensors"
-    if model.name == MLX_ADAPTER and _is_stored(store, folder + former):
-        return replace(model, name=former)
-    return model
-
-
 def _is_loaded(path: str, paths: Collection[str]) -> bool:
     """Check whether a loader reads this one of a model folder's files."""
     if _CHAT_TEMPLATE.fullmatch(path):
@@ -214,13 +208,7 @@ def upload_initial_model(
     with _single_file(model) as (weights, warnings, metadata), ExitStack() as opened:
         tensors = header_of(weights, safetensors, HEADER_LIMIT).tensors
         check(tensors, mark_in(metadata))
-        # Earlier releases stored no ties or order, and their upload must remain repeatable.
-        untied = _without_ties(weights)
-        if untied is not None and _holds(store, folder + model.name, untied):
-            weights = untied
-        ordered = _with_order(weights, model.weights.weights, metadata)
-        if ordered is not None and not _holds(store, folder + model.name, weights):
-            weights = ordered
+        weights = _with_order(weights, model.weights.weights, metadata)
         files = {folder + model.name: weights} | {
             folder + name: opened.enter_context(FileContent(path))
             for name, path in model.config.items()
@@ -243,8 +231,42 @@ def upload_initial_model(
         return StoredModel(size, sent, tensors, (*model.warnings, *warnings))
 
 
-def _with_order(weights: Content, source: Path, metadata: Mapping[str, str]) -> Content | None:
-    """Add the user's order of the tensors, or return None if there is none to add."""
+def check_stored_model(model: InitialModel, store: Access, folder: str) -> None:
+    """Check that ``folder`` holds this model's tensors and config files.
+
+    The stored file may have another name and lack some metadata, as in trials of earlier releases.
+
+    Raises:
+        UpdateError: The model is invalid.
+        StoreRefused: The folder holds another model or none (code ``KeyExists``).
+    """
+    for key in (folder + name for name in _STORED_NAMES):
+        if response := store.head(key):
+            break
+    else:
+        raise _conflict(store, folder + model.name)
+    front = read_stored_header(source_of(key, response), store)
+    stored = safetensors.parse(front, response.size)
+    with _single_file(model) as (unordered, _, metadata):
+        weights = _with_order(unordered, model.weights.weights, metadata)
+        own = header_of(weights, safetensors, HEADER_LIMIT)
+        if _layout(stored) != _layout(own) or stored.metadata.items() - own.metadata.items():
+            raise _conflict(store, key)
+        _has_content(
+            store, key, ContentWithHeader(front, [(weights, own.data_start, weights.size)])
+        )
+    for name, path in model.config.items():
+        with FileContent(path) as file:
+            _has_content(store, folder + name, file)
+
+
+def _layout(header: UpdateHeader) -> list[tuple[object, ...]]:
+    """Return the name, dtype and shape of each tensor, in the order of their data."""
+    return [tensor[:3] for tensor in sorted(header.tensors, key=lambda tensor: tensor.start)]
+
+
+def _with_order(weights: Content, source: Path, metadata: Mapping[str, str]) -> Content:
+    """Add the user's order of the tensors, if there is one to add."""
     header = header_of(weights, safetensors, HEADER_LIMIT)
     stored = {tensor.name for tensor in header.tensors}
     names = []
@@ -254,7 +276,7 @@ def _with_order(weights: Content, source: Path, metadata: Mapping[str, str]) -> 
         names = in_marked_order([tensor.name for tensor in header.tensors], metadata[SAVED_ORDER])
     mark = order_mark(names, ORDER)
     if not mark:
-        return None
+        return weights
     # Loaders accept a file without metadata, but not metadata without a format.
     own = header.metadata or safetensors.PYTORCH
     front = safetensors.write(header.tensors, {**own, **mark})
@@ -272,26 +294,6 @@ def _file_order_mark(files: Sequence[ModelFile], metadata: Mapping[str, str]) ->
         return {}
     names = [tensor.name for _, header in files for tensor in header.tensors]
     return order_mark(in_unmarked_order(names), SAVED_ORDER)
-
-
-def _without_ties(weights: Content) -> Content | None:
-    """Remove the second names of tied tensors, or return None if there are none."""
-    header = header_of(weights, safetensors, HEADER_LIMIT)
-    tied = ties(header.metadata, {tensor.name for tensor in header.tensors})
-    if not tied:
-        return None
-    kept = {key: value for key, value in header.metadata.items() if key not in tied}
-    front = safetensors.write(header.tensors, kept)
-    return ContentWithHeader(front, [(weights, header.data_start, weights.size)])
-
-
-def _holds(store: Access, key: str, content: Content) -> bool:
-    try:
-        return _has_content(store, key, content)
-    except StoreRefused as error:
-        if error.code != "KeyExists":
-            raise
-        return False
 
 
 def _is_stored(store: Access, key: str) -> bool:
@@ -348,7 +350,7 @@ def _single_file(
         for _, header in files:
             if reason := not_a_model(header):
                 raise UpdateError(f"a series cannot start from {source}: {reason}")
-        # Without these marks, a model that a script saves again equals what an earlier release stored.
+        # These marks describe one save, and not the model. With them, a repeated `init` could conflict.
         marks = (BUFFERS, SAVED_ORDER, *PREPARATION)
         kept = {key: value for key, value in metadata.items() if key not in marks}
         whole: Content

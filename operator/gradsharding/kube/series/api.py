@@ -5,7 +5,13 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, cast
 
-from kubernetes.aio.client import ApiClient
+from kubernetes.aio.client import (
+    ApiClient,
+    ApiException,
+    CustomObjectsApi,
+    V1DeleteOptions,
+    V1Preconditions,
+)
 
 from gradsharding.kube.rounds.orphans import SERIES_LABEL, Orphaned, is_orphan, series_of
 from gradsharding.kube.runtime.api import GROUP, PLURAL, SERIES_PLURAL, VERSION
@@ -42,16 +48,12 @@ class SeriesApi:
     def __init__(
         self, client: ApiClient, timeout: float, namespaces: tuple[str, ...] | None = None
     ) -> None:
-        from kubernetes.aio.client import CustomObjectsApi
-
         self._custom = CustomObjectsApi(client)
         self._timeout = timeout
         self._namespaces = namespaces
 
     async def series(self, namespace: str, name: str) -> Json | None:
         """Return the current object, or None if it was deleted."""
-        from kubernetes.aio.client import ApiException
-
         get = self._custom.get_namespaced_custom_object
         try:
             return await self._request(get, namespace, SERIES_PLURAL, name)
@@ -62,8 +64,6 @@ class SeriesApi:
 
     async def namesakes(self, name: str) -> list[Json]:
         """List the series with this name in the watched namespaces."""
-        from kubernetes.aio.client import ApiException
-
         selector = f"metadata.name={name}"
         if self._namespaces is None:
             list_all = self._custom.list_cluster_custom_object
@@ -138,8 +138,6 @@ class SeriesApi:
 
     async def delete_round(self, namespace: str, name: str, uid: str) -> None:
         """Delete a round if its UID still matches."""
-        from kubernetes.aio.client import ApiException, V1DeleteOptions, V1Preconditions
-
         options = V1DeleteOptions(preconditions=V1Preconditions(uid=uid))
         delete = self._custom.delete_namespaced_custom_object
         try:
@@ -150,8 +148,6 @@ class SeriesApi:
 
     async def write_status(self, body: Mapping[str, Any], status: Mapping[str, Any]) -> None:
         """Write the status of a series. Raises Conflict if it has changed since ``body``."""
-        from kubernetes.aio.client import ApiException
-
         meta = body["metadata"]
         patch = {
             "metadata": {"resourceVersion": meta["resourceVersion"]},
@@ -174,8 +170,6 @@ class SeriesApi:
 @contextmanager
 def _round_errors(conflicts: tuple[int, ...]) -> Iterator[None]:
     """Raise Conflict for these HTTP statuses, and Unacceptable if a round is rejected."""
-    from kubernetes.aio.client import ApiException
-
     try:
         yield
     except ApiException as error:

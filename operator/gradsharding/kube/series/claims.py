@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from kubernetes.aio.client import ApiException
+
 from gradsharding._coordinator.series.prefix_owner import OWNER_SUFFIX
 from gradsharding._coordinator.series.session import SeriesBlocked
 from gradsharding._shared.documents.shapes import DocumentError, load, record, scalar
@@ -128,8 +130,6 @@ class Claims:
                     self._buckets[bucket].delete([key])
 
     async def _check_holder(self, claim: _Claim, claims: list[_Claim]) -> None:
-        from kubernetes.aio.client import ApiException
-
         assert claim.namespace is not None
         objects = " and ".join(
             "/".join(other.location) for other in claims if other.namespace == claim.namespace

@@ -13,6 +13,7 @@ from gradsharding.client import load
 from gradsharding.errors import ResourceError
 from gradsharding.formats.metadata.loaders import ORDER
 from gradsharding.numpy import save_update
+from gradsharding.sdk import UsageError
 from gradsharding.trials import TrialFailed, simulate
 
 pytestmark = pytest.mark.server
@@ -114,3 +115,37 @@ def test_trial_that_stored_no_ties_resumes_with_a_model_that_has_them(tmp_path):
     save_file({"w": np.zeros(2)}, tmp_path / "tied.safetensors", marks | {"alias": "w"})
     run(tmp_path / "old.safetensors", tmp_path / "trial", rounds=1)
     assert len(run(tmp_path / "tied.safetensors", tmp_path / "trial").history) == 2
+
+
+def write_adapter(folder, name, config='{"num_layers": 1}'):
+    folder.mkdir()
+    save_file({"w": np.zeros(2)}, folder / name)
+    (folder / "adapter_config.json").write_text(config)
+    return folder
+
+
+def test_trial_that_stored_an_mlx_adapter_under_its_former_name_resumes(tmp_path):
+    run(write_adapter(tmp_path / "old", "model.safetensors"), tmp_path / "trial", rounds=1)
+    adapter = write_adapter(tmp_path / "new", "adapters.safetensors")
+    assert len(run(adapter, tmp_path / "trial").history) == 2
+
+
+def test_trial_resumes_from_no_other_model(tmp_path):
+    run(INITIAL, tmp_path, rounds=1)
+    others = [
+        INITIAL | {"bias": np.ones(2)},
+        INITIAL | {"bias": np.zeros((1, 2))},
+        INITIAL | {"bias": np.zeros(2, np.int64)},
+        {name.upper(): array for name, array in INITIAL.items()},
+        dict(reversed(INITIAL.items())),
+    ]
+    for other in others:
+        with pytest.raises(UsageError, match="another model"):
+            run(other, tmp_path)
+
+
+def test_trial_resumes_from_no_other_config(tmp_path):
+    run(write_adapter(tmp_path / "old", "adapters.safetensors"), tmp_path / "trial", rounds=1)
+    changed = write_adapter(tmp_path / "new", "adapters.safetensors", '{"num_layers": 2}')
+    with pytest.raises(UsageError, match="another model"):
+        run(changed, tmp_path / "trial")

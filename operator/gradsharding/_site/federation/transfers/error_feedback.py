@@ -79,7 +79,7 @@ class ErrorFeedback:
         expected = self._record["current"]
         if not expected:
             return None
-        # Earlier releases recorded the SHA-256.
+        # Some stored records have the SHA-256, and nothing could recompute their residual.
         is_intact = checksum_of(self._current) == expected or sha256_of(self._current) == expected
         return self._current if is_intact else None
 
