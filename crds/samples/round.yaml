@@ -13,7 +13,7 @@ metadata:
   name: digits-7                         # change: one name per round
 spec:
   store:
-    endpoint: http://minio.storage.svc.cluster.local:9000   # change: your store; for AWS S3, https://s3.REGION.amazonaws.com
+    endpoint: http://s3.storage.svc.cluster.local:8333   # change: your store; for AWS S3, https://s3.REGION.amazonaws.com
     region: us-east-1                    # change for AWS S3: the same REGION
     credentialsSecretName: store-credentials
   updates:

@@ -1,4 +1,4 @@
-"""Sites of the last release follow a series with settings that goes back, without an upgrade."""
+"""Sites of the supported releases follow a series with settings that goes back, without an upgrade."""
 
 import json
 import subprocess
@@ -10,7 +10,7 @@ import pytest
 import safetensors.numpy
 from support.cli_runner import CliRunner
 from support.e2e.waiting import wait_for
-from support.earlier_release import export
+from support.earlier_release import LAST_FOR_OLD_PYTHON, LAST_RELEASE, export
 from support.member_scenario import MODEL, PATIENCE
 from support.secure_kit import SERIES_ID, identity_of
 from support.sweeps import soak
@@ -65,10 +65,10 @@ KINDS = {
 }
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory):
+@pytest.fixture(scope="module", params=[LAST_RELEASE, LAST_FOR_OLD_PYTHON])
+def release(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("release")
-    return export(folder, "operator", "reducer_image")
+    return export(folder, "operator", "reducer_image", release=request.param)
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,7 @@ pytestmark = [
 SAMPLES = ROOT / "crds/samples"
 GUIDE = "docs/guides/cluster-federation.md"
 SAMPLE_ENDPOINT = "http://minio.storage.svc.cluster.local:9000"
+README_ENDPOINT = "http://s3.storage.svc.cluster.local:8333"
 
 
 def blocks(page, language):
@@ -115,7 +116,7 @@ def test_readme_installs_the_operator_and_runs_a_round(shell, place, store, fede
     install, apply = [block for block in blocks("README.md", "bash") if "kubectl" in block]
     (resource,) = [block for block in blocks("README.md", "yaml") if "kind:" in block]
     (table,) = [block for block in blocks("README.md", "text") if "digits-7" in block]
-    changes = {SAMPLE_ENDPOINT: store.endpoint, "bucket: federation": f"bucket: {federation.name}"}
+    changes = {README_ENDPOINT: store.endpoint, "bucket: federation": f"bucket: {federation.name}"}
     (tmp_path / "round.yaml").write_text(edited(resource, changes))
 
     shell.run(install + apply)
