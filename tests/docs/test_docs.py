@@ -59,6 +59,12 @@ def test_pages_are_found():
     assert {ROOT / "README.md", DOCS / "guides/cluster-federation.md"} <= set(PAGES)
 
 
+def test_index_lists_every_page():
+    links = re.findall(r"\]\(([^)#\s]+)", text("index.md"))
+    listed = {(DOCS / link).resolve() for link in ["index.md", *links]}
+    assert_none(relative(page) for page in DOCS.rglob("*.md") if page not in listed)
+
+
 def test_links():
     assert_none(f"{relative(page)}: {link}" for page in PAGES for link in broken_links(page))
 
@@ -106,7 +112,7 @@ MAX_LINE = 200
 # Like a table's rows, these pages give each option, field or reason one line.
 GENERATED_LISTS = {
     DOCS / f"reference/{name}.md"
-    for name in ("cli", "conditions", "errors", "round", "series", "store-checks")
+    for name in ("cli", "conditions", "round", "series", "store-checks")
 }
 
 

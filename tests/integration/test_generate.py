@@ -16,7 +16,6 @@ GENERATED = {
     "docs/reference/cli.md": "\n",
     "docs/reference/combinations.md": " -->\n",
     "docs/reference/conditions.md": " -->\n",
-    "docs/reference/errors.md": "\n",
     "docs/reference/series.md": "\n",
     "docs/reference/store-checks.md": "\n",
     "helm/gradsharding-site/README.md": "`make generate` -->\n",

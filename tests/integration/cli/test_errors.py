@@ -1,7 +1,6 @@
 """Provoke the errors that users meet, and compare each message with the stored one.
 
-``--update-golden`` rewrites the messages and docs/reference/errors.md. Exit statuses, reasons and
-values are asserted either way.
+``--update-golden`` rewrites the messages. Exit statuses, reasons and values are asserted either way.
 """
 
 import json
@@ -9,7 +8,7 @@ import re
 import signal
 
 import pytest
-from integration.cli.error_scenarios import page
+from integration.cli.error_scenarios import messages
 from integration.cli.error_scenarios.harness import OUTPUT, Harness
 from support.aws_identity import clear_aws_environment
 from support.scripted_server import Reply, serving
@@ -56,7 +55,7 @@ def normalized(message, folder):
     return message
 
 
-@pytest.mark.parametrize("scenario", page.SCENARIOS, ids=lambda scenario: scenario.name)
+@pytest.mark.parametrize("scenario", messages.SCENARIOS, ids=lambda scenario: scenario.name)
 def test_error_matches_stored_message(scenario, cli, capsys, request):
     status = scenario.run(cli)
     out, err = capsys.readouterr()
@@ -68,17 +67,14 @@ def test_error_matches_stored_message(scenario, cli, capsys, request):
     assert kind == ("interrupted" if status == 130 else "error")
     assert scenario.value in message
     if request.config.getoption("--update-golden"):
-        page.update({scenario.name: message})
-    messages, _ = page.read()
-    assert message == messages.get(scenario.name), f"run: {page.UPDATE}"
+        messages.update({scenario.name: message})
+    assert message == messages.read().get(scenario.name), f"run: {messages.UPDATE}"
 
 
-def test_page_is_current_and_every_scenario_has_a_message(request):
+def test_every_scenario_has_a_message(request):
     if request.config.getoption("--update-golden"):
-        page.update({})
-    messages, text = page.read()
-    assert text == page.render(messages), f"run: {page.UPDATE}"
-    assert sorted(messages) == sorted(one.name for one in page.SCENARIOS)
+        messages.update({})
+    assert sorted(messages.read()) == sorted(one.name for one in messages.SCENARIOS)
 
 
 @pytest.mark.parametrize(

@@ -25,15 +25,13 @@ OUTPUT = "r/model.safetensors"
 
 @dataclass(frozen=True)
 class Scenario:
-    """An error that users can meet, and the advice for docs/reference/errors.md.
+    """An error that users can meet.
 
     Attributes:
         run: Provokes the error and returns the exit status.
         status: The expected exit status.
         reason: The expected ``reason`` of ``--json``; None for ``join``, which has no such option.
         value: The offending value, which the normalized message must contain.
-        cause: Why the error occurs.
-        fix: What the user should do.
     """
 
     name: str
@@ -41,8 +39,6 @@ class Scenario:
     status: int
     reason: str | None
     value: str
-    cause: str
-    fix: str
 
 
 def valid_update(shape=(9,)):
