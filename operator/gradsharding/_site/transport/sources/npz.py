@@ -1,11 +1,11 @@
 """Convert an ``.npz`` archive to safetensors, or reorder an ``.npy`` file, in bounded memory, without pickle."""
 
+import errno
 import io
 import math
 import shutil
 import tempfile
 import zipfile
-import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -15,7 +15,7 @@ import numpy as np
 
 from gradsharding._site.model_files.mapped import map_or_read
 from gradsharding._site.model_files.writing import TensorToWrite, write_update
-from gradsharding.errors import UpdateError
+from gradsharding.errors import GradsShardingError, UpdateError
 from gradsharding.formats import quoted
 from gradsharding.formats.header import IN_FILES, IN_MEMORY, byte_length
 from gradsharding.formats.npy import TENSOR_NAME
@@ -23,6 +23,8 @@ from gradsharding.formats.serialize import bytes_of
 
 _CHUNK_BYTES = 4 << 20
 _MAX_HEADER_BYTES = 16 << 10
+_MAX_ARRAYS = 140_000
+"""About as many as the header of an update holds."""
 
 
 def convert_npz(source: Path, target: Path, num_examples: int | None) -> None:
@@ -33,6 +35,11 @@ def convert_npz(source: Path, target: Path, num_examples: int | None) -> None:
     """
     try:
         with zipfile.ZipFile(source) as archive:
+            if (count := len(archive.infolist())) > _MAX_ARRAYS:
+                raise UpdateError(
+                    f"the file {source} has {count:,} arrays, but the limit is {_MAX_ARRAYS:,}: "
+                    "merge small arrays"
+                )
             tensors: dict[str, TensorToWrite] = {}
             for member in archive.infolist():
                 if member.is_dir() or member.filename.rpartition("/")[2].startswith("._"):
@@ -47,7 +54,10 @@ def convert_npz(source: Path, target: Path, num_examples: int | None) -> None:
             if not any(math.prod(tensor.shape) for tensor in tensors.values()):
                 raise UpdateError(f"the file {source} contains no data: save the arrays into it")
             write_update(target, [tensors[name] for name in sorted(tensors)], num_examples)
-    except (zipfile.BadZipFile, zlib.error, EOFError, ValueError, RuntimeError) as error:
+    except Exception as error:  # Each decompressor has its own, and that of bzip2 is an OSError.
+        is_from_disk = getattr(error, "errno", None) not in (None, errno.EINVAL)
+        if is_from_disk or isinstance(error, GradsShardingError):
+            raise
         raise UpdateError(
             f"the file {source} is not a valid .npz archive ({quoted(str(error))}): "
             "save it again with numpy.savez, or as .safetensors"
@@ -120,5 +130,6 @@ def _chunks(open_array: Callable[[], IO[bytes]], scratch: Path) -> Iterator[memo
             values = np.frombuffer(map_or_read(copy), dtype, math.prod(shape))
             array = values.reshape(shape, order="F")
             step = _CHUNK_BYTES // dtype.itemsize
-            for start in range(0, array.size, step):
-                yield bytes_of(array.flat[start : start + step])
+            # Unlike array.flat, this iterator takes more than 32 dimensions.
+            blocks = np.nditer(array, ["external_loop", "buffered"], order="C", buffersize=step)
+            yield from (bytes_of(np.array(block)) for block in blocks)

@@ -138,6 +138,40 @@ def test_invalid_file_is_rejected(tmp_path, name, body, pattern):
         upload(tmp_path / name, UNUSED_STORE, "a.safetensors", num_examples=1)
 
 
+@pytest.mark.parametrize(
+    "method", [zipfile.ZIP_DEFLATED, zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA], ids=str
+)
+def test_damaged_compressed_member_is_rejected(tmp_path, method):
+    path = tmp_path / "a.npz"
+    with zipfile.ZipFile(path, "w", method) as archive, archive.open("w.npy", "w") as member:
+        np.save(member, np.arange(1000.0))
+    with converted(path, 1) as (update, _):
+        assert safetensors.numpy.load_file(update)["w"].tolist() == list(range(1000))
+
+    body = path.read_bytes()
+    path.write_bytes(body[:60] + bytes(40) + body[100:])
+    with pytest.raises(UpdateError, match=r"a\.npz is not a valid"), converted(path, 1):
+        pass
+
+
+def test_too_many_arrays_are_rejected_before_any_is_opened(tmp_path):
+    path = tmp_path / "a.npz"
+    with zipfile.ZipFile(path, "w") as archive:
+        archive.writestr("w.npy", b"would be rejected as damaged")
+        archive.filelist *= 140_001
+    with pytest.raises(UpdateError, match="140,001 arrays"), converted(path, 1):
+        pass
+
+
+def test_fortran_array_may_have_many_dimensions(tmp_path):
+    array = np.asfortranarray(np.arange(24.0).reshape(2, 3, *[1] * 37, 4))
+    np.save(tmp_path / "a.npy", array)
+    with converted(tmp_path / "a.npy", None) as (path, _):
+        loaded = np.load(path)
+    assert loaded.flags.c_contiguous
+    assert np.array_equal(loaded, array)
+
+
 def test_safetensors_under_another_name_is_not_converted(tmp_path):
     safetensors.numpy.save_file({"w": np.ones(2)}, tmp_path / "a.bin")
     assert not needs_conversion(tmp_path / "a.bin")
