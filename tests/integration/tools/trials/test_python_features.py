@@ -1,24 +1,11 @@
 """Scripts that use child processes, annotations and lazy imports give the right model."""
 
-import subprocess
 import sys
-from textwrap import dedent
 
 import pytest
-
-from gradsharding.client import load
+from support.trial_scripts import model_of
 
 pytestmark = pytest.mark.server
-
-MAIN = """
-if __name__ == "__main__":
-    import numpy
-    from gradsharding.trials import simulate
-
-    initial = {{"w": numpy.zeros(1)}}
-    trial = simulate(initial, train=train, sites=2, rounds=1, workers={workers}, directory="trial")
-    print(trial.model)
-"""
 
 CHILD = """
 import multiprocessing, os
@@ -98,15 +85,6 @@ lazy from os import environ
 def step():
     return options.STEP
 """
-
-
-def model_of(script, folder, workers=1):
-    (folder / "script.py").write_text(dedent(script) + MAIN.format(workers=workers))
-    command = [sys.executable, "script.py"]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    assert "warning" not in done.stderr.lower()
-    return load(folder / done.stdout.splitlines()[-1])["w"].item()
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,8 @@ _HANDLES = frozenset(
     | {"logging.Handler", "rich.console.Console", "concurrent.futures._base.Executor"}
     | {"_csv.reader", "_csv.writer", "csv.DictReader", "csv.DictWriter"}
     | {"zipfile.ZipFile", "tarfile.TarFile", "re.Match"}
+    | {"multiprocessing.queues.Queue", "multiprocessing.queues.SimpleQueue"}
+    | {"multiprocessing.pool.Pool"}
 )
 """Classes that cannot be pickled, and hold no model. As names, so that none has to be imported."""
 _CONSTANTS = (type(None), int, float, str, bytes, tuple, frozenset)
