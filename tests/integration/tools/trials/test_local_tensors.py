@@ -96,9 +96,13 @@ def test_central_score_allows_a_counter_and_a_methods_state(tmp_path):
     assert [row["test_value"] for row in trial.history] == [0, 1]
 
 
-def test_central_score_is_refused_for_a_head_in_a_nested_sequential(tmp_path):
-    with pytest.raises(TrialFailed, match=r"'2\.0\.weight'.*'own\.fc\.weight'"):
-        score_centrally(tmp_path, "0.weight", "2.0.weight")
+@pytest.mark.parametrize(
+    ("shared", "head"),
+    [("0.weight", "2.0.weight"), ("fc.weight", "head.fc.weight"), ("fc.weight", "own.head.weight")],
+)
+def test_central_score_is_refused_for_a_private_head(tmp_path, shared, head):
+    with pytest.raises(TrialFailed, match=rf"'{head}'.*'own\.fc\.weight'"):
+        score_centrally(tmp_path, shared, head)
 
 
 def test_central_score_of_an_excluded_frozen_tensor_is_quiet(tmp_path, caplog):
