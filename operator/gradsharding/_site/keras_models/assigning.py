@@ -41,7 +41,14 @@ def assign(state: KerasState, replacement: Replacement) -> None:
         normalizations[prefix].finalize_state()
     for layer in state.layers.values():
         if isinstance(layer, keras.Model):  # whose compiled functions hold the old copies
-            layer.train_function = layer.test_function = layer.predict_function = None
+            _rebuild_functions(layer)
+
+
+def _rebuild_functions(model: Any) -> None:
+    """Resetting them to None would crash a ``fit`` whose callback loads the weights."""
+    for kind in ("train", "test", "predict"):
+        if getattr(model, f"{kind}_function", None) is not None:
+            getattr(model, f"make_{kind}_function")(force=True)
 
 
 def _check_checksums(state: KerasState, replacement: Replacement) -> None:
