@@ -59,10 +59,11 @@ def save_update(
 
     Raises:
         UpdateError: The model is not a built one of Keras 3, or has state that Keras does not
-            track. No variable is selected, or ``as_delta`` or ``encoding`` mismatches.
+            track. A pattern matches no variable, none is selected, or ``as_delta`` or ``encoding``
+            mismatches.
     """
     state = keras_state(model)
-    arrays = chosen_arrays(list(state.arrays.items()), include, exclude)
+    arrays = chosen_arrays(list(state.arrays.items()), include, exclude, is_model=True)
     content = content_mark(None, as_delta=as_delta is not None, is_module=True)
     return write_arrays(
         arrays,

@@ -275,6 +275,29 @@ def test_callback_saves_in_the_middle_of_fit(path):
     np.testing.assert_array_equal(load(path)["head/kernel"], model.get_weights()[-2])
 
 
+@pytest.mark.parametrize("hook", ["on_train_begin", "on_epoch_begin", "on_train_batch_begin"])
+def test_callback_loads_a_normalization_in_the_middle_of_fit(path, hook):
+    trained, model = normalized(X), normalized()
+    save_update(trained, path, num_examples=1)
+    model.compile(keras.optimizers.SGD(0.0), "mse")
+    model.fit(X, Y, validation_data=(X, Y), verbose=0)
+    loader = keras.callbacks.LambdaCallback(**{hook: lambda *_, **__: load_aggregate(model, path)})
+
+    history = model.fit(X, Y, validation_data=(X, Y), callbacks=[loader], verbose=0).history
+
+    loss = pytest.approx(np.mean((keras.ops.convert_to_numpy(trained(X)) - Y) ** 2), rel=1e-4)
+    assert history == {"loss": [loss], "val_loss": [loss]}
+
+
+def test_pattern_that_matches_no_variable_is_refused(path):
+    model = stack(layers.Embedding(5, 2, name="embedding"), layers.Dense(1), dtype="int32")
+    with pytest.raises(UpdateError, match=r"'embedding/\*'.*'Embedding_0/embeddings'"):
+        saved(model, path, exclude=["embedding/*"])
+    assert not path.exists()
+
+    assert set(saved(model, path, exclude=["Embedding_0/*"])) == {"Dense_0/bias", "Dense_0/kernel"}
+
+
 def test_only_a_complete_model_is_saved(path):
     for unbuilt in (keras.Sequential([layers.Dense(1)]), layers.Dense(1)):
         with pytest.raises(UpdateError, match="not built"):

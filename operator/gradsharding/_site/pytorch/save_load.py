@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from gradsharding._site.model_files.deltas import check_encoding, content_mark, encoded_update
+from gradsharding._site.model_files.patterns import check_patterns
 from gradsharding._site.model_files.writing import (
     CHUNK_BYTES,
     is_chosen,
@@ -23,6 +24,7 @@ from gradsharding._site.pytorch.sharded import largest_mesh, write_together
 from gradsharding._site.pytorch.state import state_to_save, warn_about_shared_gradients
 from gradsharding._site.pytorch.tensors import reader_of
 from gradsharding.errors import UpdateError
+from gradsharding.formats.metadata import frozen
 from gradsharding.formats.metadata.metrics import metrics_mark
 from gradsharding.formats.model_config import config_mark
 
@@ -90,23 +92,36 @@ def save_update(
     Raises:
         UpdateError: A tensor cannot be aggregated, none is selected, it is unclear which entries
             of a mapping are the weights, an encoded delta is not finite, or ``as_delta``, ``like``,
-            ``encoding`` or ``content`` mismatches. Or training has changed tensors outside an
-            adapter since it was loaded.
+            ``encoding`` or ``content`` mismatches. Or a pattern matches none of a module's tensors,
+            or training has changed tensors outside an adapter since it was loaded.
     """
     is_delta = as_delta is not None
     if is_delta and like is not None:
         raise UpdateError("as_delta already determines the tensor names: remove like")
-    state = state_to_save(model, partial(is_entry_chosen, include=include, exclude=exclude))
+    tested: list[str] = []  # the names that the patterns can match
+
+    def is_entry_selected(name: str) -> bool:
+        tested.extend((name, f"{name}."))
+        return is_entry_chosen(name, include, exclude)
+
+    def is_selected(names: Sequence[str]) -> bool:
+        tested.extend(names)
+        return is_chosen(names, include, exclude)
+
+    state = state_to_save(model, is_entry_selected)
     mark = content_mark(content, as_delta=is_delta, is_module=state.module is not None)
     check_encoding(encoding, mark)
     plan = plan_save(
         state,
-        partial(is_chosen, include=include, exclude=exclude),
+        is_selected,
         as_delta if is_delta else like,
         chunk_bytes,
         as_delta=is_delta,
         subtracts=encoding is None,
     )
+    # Patterns also choose which of an adapter's frozen weights are checked.
+    tested += [spelling for name in plan.naming.omitted for spelling in frozen.spellings(name)]
+    check_patterns(tested, include, exclude, is_model=state.module is not None)
     if isinstance(model, Mapping) and like is None and not is_delta:
         omitted = state.tensors.keys() - {tensor.name for tensor in plan.tensors}
         chosen = [name for name in omitted if is_chosen([name], include, exclude)]

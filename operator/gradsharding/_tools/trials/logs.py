@@ -9,7 +9,8 @@ from gradsharding.errors.reason import WarningCode
 
 _TAIL_BYTES = 8 << 10
 _TAIL_LINES = 20
-_WARNING = re.compile(rb"^warning: |:\d+: ModelWarning: ")
+PYTHON_WARNING = re.compile(rb":\d+: ModelWarning: ")
+_WARNING = re.compile(rb"^warning: |" + PYTHON_WARNING.pattern)
 """What precedes a warning of our commands, or one that Python prints for a training script."""
 
 
@@ -33,14 +34,14 @@ class Log:
             return TrialFailed(f"{what}. The end of {self.path}:\n{tail}")
         return TrialFailed(f"{what}. It wrote nothing to {self.path}.")
 
-    def new_warnings(self) -> list[str]:
+    def new_warnings(self, labels: re.Pattern[bytes] = _WARNING) -> list[str]:
         """Return the warnings that were logged since the last call."""
         warnings = []
         with self.path.open("rb") as file:
             file.seek(self._scanned)
             while (line := file.readline()).endswith(b"\n"):
                 self._scanned += len(line)
-                if label := _WARNING.search(line):
+                if label := labels.search(line):
                     warnings.append(line[label.end() :].decode(errors="replace").strip())
         return warnings
 

@@ -1,0 +1,34 @@
+"""Notice a pattern of ``save_update`` that matches nothing, since a typo in ``exclude`` leaks."""
+
+from collections.abc import Collection, Sequence
+from difflib import get_close_matches
+from fnmatch import fnmatchcase
+from functools import cache
+
+from gradsharding._site.model_files.left_out import warn
+from gradsharding._site.model_files.writing import as_patterns
+from gradsharding.errors import UpdateError
+from gradsharding.errors.reason import WarningCode
+from gradsharding.formats.header import listed, quoted
+
+_LISTED_NAMES = 10
+_warn_once = cache(warn)
+
+
+def check_patterns(
+    names: Collection[str], include: Sequence[str], exclude: Sequence[str], *, is_model: bool
+) -> None:
+    """Raise UpdateError for a model. A mapping or tree may rightly lack tensors, so it only warns."""
+    for pattern in (*as_patterns(exclude), *as_patterns(include)):
+        if not names or any(fnmatchcase(name, pattern) for name in names):
+            continue
+        shown = {name.removesuffix(".") for name in names}
+        closest = get_close_matches(pattern, shown, len(shown), cutoff=0)
+        fact = (
+            f"{quoted(pattern)} matches no tensors. The names are {listed(closest, _LISTED_NAMES)}"
+        )
+        if is_model:
+            raise UpdateError(f"the pattern {fact}: correct or remove it")
+        _warn_once(
+            WarningCode.PATTERN_UNMATCHED, f"the pattern {fact}. If it is a typo, correct it."
+        )
