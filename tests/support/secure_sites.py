@@ -63,6 +63,7 @@ class Board:
         self._pool, self._shown = ThreadPoolExecutor(8), defaultdict(threading.Event)
         self._started = WeakSet()
         self.model = self.put_model("0", BASE)
+        self.config = ("config.json",)
         for name in STEPS:
             (folder / f"{name}.key").write_bytes(identity_of(name).to_pem())
         self.start(1)
@@ -98,7 +99,7 @@ class Board:
             *("s", SeriesState.COLLECTING, number, 9, self.bucket.name, self.prefix, 3, None),
             *(time.time() + 600, "Weights", self.model),
             validation=Validation(has_base=True, checks_model=True, include=("w",)),
-            config=("config.json",),
+            config=self.config,
             evaluation="scores/",
             roster=self.roster,
         )
@@ -199,7 +200,8 @@ class Board:
         bucket, fresh, key = self.bucket, self.invitation(name), now.model.key
         own = [POINTER, *(published_key(now.prefix, phase) for phase in Phase)]
         sources = {one: self._seen_by(name, one) for one in own}
-        shared = [key, f"{key}.manifest.json", key.replace("model.safetensors", "config.json")]
+        files = (key.replace("model.safetensors", file) for file in self.config)
+        shared = [key, f"{key}.manifest.json", *files]
         sources |= {one: one for one in shared}
         reads = [
             Read(bucket.name, k, bucket.presign_get(v, None, _HOUR)) for k, v in sources.items()

@@ -6,7 +6,7 @@ Other differences are warnings, because the round decides them by a vote among a
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from gradsharding._site.transport.connection.operations import read, read_range
 from gradsharding.api.pointer import Validation
@@ -26,7 +26,7 @@ from gradsharding.formats.tensor_roles import quantized
 from gradsharding_reducer.task import DELTAS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from gradsharding._site.transport.connection.access import Access
     from gradsharding.api.pointer import Model, Pointer
@@ -54,7 +54,10 @@ def read_model_header(store: Access, model: Model) -> UpdateHeader | None:
 
 
 def check_config(
-    update: UpdateHeader, pointer: Pointer, model: UpdateHeader | None, store: Access
+    update: UpdateHeader,
+    pointer: Pointer,
+    model: UpdateHeader | None,
+    read_files: Callable[[], dict[str, bytes]],
 ) -> list[ModelWarning]:
     """Compare an update's config with the model's, and return warnings. Raises UpdateError."""
     if model is None:
@@ -63,12 +66,15 @@ def check_config(
     selected = TensorPatterns(rules.include, rules.exclude).of(update.tensors)
     try:
         own = model_config.marked_meaning(without_local_labels(update.metadata, selected)) or {}
-        expected = _model_meaning(pointer, model, store) if own else {}
+        expected = model_config.marked_meaning(model.metadata) or {}
+        expected |= model_config.meaning_with_order(read_files()) if own else {}
     except StoreError, UpdateError:
         return []
-    if rules.checks_model and (reason := model_config.misfit(own, expected)):
+    is_secure = pointer.roster is not None  # so the round sees no config
+    if (is_secure or rules.checks_model) and (reason := model_config.misfit(own, expected)):
+        effect = "cannot use" if is_secure else "would reject"
         raise UpdateError(
-            f"round {pointer.round} would reject the update: {reason}, the value in the model's "
+            f"round {pointer.round} {effect} the update: {reason}, the value in the model's "
             "config: train with that config"
         )
     if differs := model_config.difference(own, expected):
@@ -80,20 +86,18 @@ def check_config(
     return []
 
 
-def _model_meaning(pointer: Pointer, model: UpdateHeader, store: Access) -> dict[str, Any]:
-    """Read what the round reads: the header, and the config files that the pointer lists.
+def read_config_files(pointer: Pointer, store: Access) -> dict[str, bytes]:
+    """Read the config files that the round reads, which the pointer lists.
 
     The files next to a later model are only copies, which a corrected config has outdated.
     """
     assert pointer.model is not None
     folder = pointer.model.key[: pointer.model.key.rfind("/") + 1]
-    files = {
+    return {
         name: read(store.other(pointer.model.bucket), folder + name, model_config.MAX_CONFIG_BYTES)
         for name in model_config.CONFIG_FILES
         if name in pointer.config
     }
-    marked = model_config.marked_meaning(model.metadata) or {}
-    return marked | model_config.meaning_with_order(files)
 
 
 def check_against_model(

@@ -18,6 +18,7 @@ from gradsharding._shared.update_key import update_key
 from gradsharding._site.federation.model_check import (
     check_against_model,
     check_config,
+    read_config_files,
     read_model_header,
 )
 from gradsharding._site.federation.participation import UNREADABLE_ETAG, SentUpdate
@@ -156,7 +157,8 @@ class Delivery:
                     has_names=not key.endswith(".npy"),
                 )
             )
-            found.extend(check_config(header, pointer, expected, self._access.store))
+            read_files = partial(read_config_files, pointer, self._access.store)
+            found.extend(check_config(header, pointer, expected, read_files))
             if own_check is not None:
                 found.extend(own_check(header) or ())
             return found
