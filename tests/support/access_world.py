@@ -118,7 +118,7 @@ class World:
         clock = Clock()
         spec = replace(spec, has_reserve=False)  # no step would widen its sample
         round_ = make_round(self.bucket, f"uid-{number}", clock, spec=spec, started=clock.now - 61)
-        run(round_, InlinePlatform(self.bucket.origin))
+        run(round_, InlinePlatform(self.bucket.origin), noise_secret=b"s" * 32)
 
     def record(self):
         requests = []

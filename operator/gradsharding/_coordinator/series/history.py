@@ -4,6 +4,7 @@ Rounds are found with one listing, so the cost depends on what is stored, not on
 """
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from gradsharding._shared.documents.manifest import Manifest
 from gradsharding._shared.documents.status_notice import STATUS_SUFFIX
 from gradsharding._shared.parallel import parallel_map
 from gradsharding._shared.store import Bucket
+from gradsharding.api.pointer import Pointer
 from gradsharding.api.series import NUMBER, SeriesSpec
 from gradsharding.api.spec import RoundSpec
 from gradsharding.errors import ResourceError
@@ -94,6 +96,19 @@ def has_updates(series: SeriesSpec, updates: Bucket, number: int) -> bool:
     """Return whether a site has sent a round more than a status notice. Raises StoreError."""
     listed = updates.list(series.updates_location(number)[1])
     return any(info.size and not info.key.endswith(STATUS_SUFFIX) for info in listed)
+
+
+def before_renaming(series: SeriesSpec, output: Bucket, stored: Pointer | None) -> SeriesSpec:
+    """Return the series with the keys of the round that wrote the pointer's model, if one did.
+
+    A continuation may have other keys, under which it finds no earlier round. Raises StoreError.
+    """
+    record = stored and stored.model and read_record(output, stored.model.key)
+    template = dict(series.template)
+    for section, name in (("updates", "prefix"), ("output", "key")):
+        if record and isinstance(was := record.immutable.get(f"template.{section}.{name}"), str):
+            template[section] = template[section] | {name: was}
+    return replace(series, template=template)
 
 
 def committed(

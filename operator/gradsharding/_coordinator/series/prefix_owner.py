@@ -47,16 +47,21 @@ class PrefixOwners:
             )
         self.is_shared(number)
 
-    def is_shared(self, number: int) -> bool:
-        """Return whether a round's prefix feeds another output, and warn if it does."""
-        key = self._key(number)
+    def other_owner(self, number: int) -> str | None:
+        """Return the bucket and key of another output that a round's prefix feeds."""
         try:
-            owner = (read_document(self._updates, key) or {}).get("output")
+            owner = (read_document(self._updates, self._key(number)) or {}).get("output")
         except StoreRefused as error:
             _log.debug("series %s: cannot read the owner of a prefix: %s", self._series.name, error)
+            return None
+        return owner if isinstance(owner, str) and owner != self._output(number) else None
+
+    def is_shared(self, number: int) -> bool:
+        """Return whether a round's prefix feeds another output, and warn if it does."""
+        owner = self.other_owner(number)
+        if owner is None:
             return False
-        if not isinstance(owner, str) or owner == self._output(number):
-            return False
+        key = self._key(number)
         bucket, prefix = self._series.updates_location(number)
         message = (
             f"the updates in {bucket}/{prefix} also feed {owner!r:.200}, so this series may "

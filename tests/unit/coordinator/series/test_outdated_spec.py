@@ -1,7 +1,7 @@
 """Which edits of ``aggregation`` take back a protection that the open round has."""
 
 import pytest
-from support.access_world import World, series
+from support.access_world import POINTER, World, series
 from support.memory_store import MemoryStore
 from support.stepped_series import model_key
 
@@ -104,3 +104,71 @@ def test_continuation_drops_noise_that_no_site_has_met():
         restarted = world.session(continued({}, 2, 0))
         world.open(restarted)
         assert restarted.pointer.stored.round == 2
+
+
+COPY = "copy/model.safetensors"
+
+
+def renamed(aggregation, first, model, prefix=""):
+    template = series().template | {"aggregation": aggregation}
+    template["output"] |= {"key": prefix + "{round}/renamed.safetensors"}
+    template["updates"] |= {"prefix": prefix + "{round}/updates/"}
+    pointer = {"bucket": "federation", "key": prefix + POINTER}
+    return series(template=template, firstRound=first, initialModel={"key": model}, pointer=pointer)
+
+
+@pytest.fixture
+def world():
+    with MemoryStore() as store:
+        yield World(store)
+
+
+def run_first_round(world, aggregation):
+    """Commit round 1, and open round 2."""
+    session = world.session(with_aggregation(aggregation))
+    world.open(session)
+    world.commit(session)
+    world.open(session)
+    world.bucket.put(COPY, world.bucket.get(model_key(1)))
+
+
+def first_round_of(world, spec):
+    session = world.session(spec)
+    session.read_pointer()
+    return world.step(session).command.spec
+
+
+@pytest.mark.parametrize("first", [2, 3])
+@pytest.mark.parametrize("model", [model_key(1), COPY])
+@pytest.mark.parametrize("starts_noisy", [True, False], ids=["last model", "open round"])
+def test_continuation_with_a_renamed_output_keeps_the_noise(world, starts_noisy, model, first):
+    run_first_round(world, noisy(6) if starts_noisy else {})
+    if not starts_noisy:
+        world.open(world.session(with_aggregation(noisy(6))))
+        world.bucket.put("2/updates/north.safetensors", b"update")
+    for _ in range(2):  # the first step may close the pointer
+        with pytest.raises(SeriesBlocked, match=r"at least 6\.0"):
+            first_round_of(world, renamed(CLIPPED, first, model))
+    assert first_round_of(world, renamed(noisy(6), first, model)).aggregation.noise.multiplier == 6
+
+
+@pytest.mark.parametrize("model", [model_key(1), COPY])
+@pytest.mark.parametrize("earlier", [None, noisy(60)], ids=["at once", "as a correction"])
+def test_series_under_another_prefix_may_have_no_noise(world, earlier, model):
+    run_first_round(world, noisy(6))
+    if earlier is not None:
+        first_round_of(world, renamed(earlier, 1, model, "next/"))
+    assert first_round_of(world, renamed({}, 1, model, "next/")).aggregation.noise is None
+
+
+@pytest.mark.parametrize("first", [1, 2])
+def test_renamed_output_drops_noise_that_no_site_has_met(world, first):
+    world.open(world.session(with_aggregation(noisy(6))))
+    assert first_round_of(world, renamed({}, first, model_key(0))).aggregation.noise is None
+
+
+def test_renamed_output_keeps_the_noise_of_the_first_updates(world):
+    world.open(world.session(with_aggregation(noisy(6))))
+    world.bucket.put("1/updates/north.safetensors", b"update")
+    with pytest.raises(SeriesBlocked, match=r"at least 6\.0"):
+        first_round_of(world, renamed({}, 1, model_key(0)))

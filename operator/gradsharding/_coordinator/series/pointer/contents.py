@@ -51,8 +51,14 @@ class ContentsReader:
             self._config = initial_config(self._series, self._output)
         # Sites that score a final model get the settings of the round that wrote it.
         has_ended = announcement.state in (SeriesState.FINISHED, SeriesState.FAILED)
+        model = self._model(before, stored)
+        if before is None and announcement.state is SeriesState.AGGREGATING and stored is not None:
+            # Until a renamed continuation opens, only this model leads to the rounds before it.
+            offered = stored.model
+            if offered and offered.sha256 and self._series.round_of(offered.key) is None:
+                model = offered
         return Contents(
-            model=self._model(before, stored),
+            model=model,
             best=self.best(best_round, stored),
             trainer_settings=self._trainer_settings(before if has_ended else announcement.number),
             unusable=self._unusable(announcement, stored, before),
