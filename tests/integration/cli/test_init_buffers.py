@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import safetensors.numpy
 
 from gradsharding import sdk
 from gradsharding._tools.session.resources import read_series
@@ -148,3 +149,28 @@ def test_optimizer_needs_to_know_the_buffers_of_unnamed_arrays(store, command, g
     assert '["arr_3", "arr_4"]' in " ".join(err.split())
     assert command("init", *arguments, "--buffers", given)[0] == 0
     assert read_series(FILE).round(1, None).aggregation.buffers == expected
+
+
+def test_rejected_large_values_count_in_the_new_series_that_is_advised(store, command):
+    table = np.random.default_rng(0).standard_normal((64, 64), "f4")
+    safetensors.numpy.save_file({"table": table}, "first.safetensors")
+
+    def run_round(model, prefix, *options):
+        options += ("--clients", "4", "--min-clients", "3", "--deadline", "1", "--rounds", "1")
+        file = f"{prefix}.yaml"
+        status, _, err = command(
+            "init", model, f"s3://{store.name}/{prefix}/", "-o", file, *options
+        )
+        assert status == 0, err
+        for site, factor in enumerate((1, 1, 1, 1e7)):
+            body = safetensors.numpy.save({"table": factor * (table + 0.01)}, {"num_examples": "1"})
+            store.put(f"{prefix}/1/updates/{site}.safetensors", body)
+        assert command("run", file)[0] == 0
+        Path("latest.safetensors").write_bytes(store.get(f"{prefix}/1/model.safetensors"))
+        return json.loads(store.get(f"{prefix}/1/model.safetensors.manifest.json"))["rejected"]
+
+    [rejected] = run_round("first.safetensors", "first")
+    assert "new series from the latest model" in rejected["reason"]
+    assert run_round("latest.safetensors", "next", "--buffers", "table") == []
+    mean = safetensors.numpy.load_file("latest.safetensors")["table"]
+    np.testing.assert_allclose(mean, (3 + 1e7) / 4 * (table + 0.01), rtol=1e-5)

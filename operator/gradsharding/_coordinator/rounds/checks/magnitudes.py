@@ -24,7 +24,10 @@ _MAX_FREE_GROWTH = 10**6
 _HARMLESS = 1.0
 """Below this size, honest gradients and models that start near zero differ by any factor."""
 
-IF_INTENDED = "the coordinator can list their tensors in aggregation.buffers"
+IF_INTENDED = (
+    "the coordinator can start a new series from the latest model, and list their tensors in its "
+    "aggregation.buffers (init --buffers)"
+)
 _HUGE = (
     "its values are far larger than the other updates', so it would ruin the mean: lower the "
     f"learning rate, and check that the inputs are scaled. If such values are right, {IF_INTENDED}"

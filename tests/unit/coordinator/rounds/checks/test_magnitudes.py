@@ -7,9 +7,10 @@ import pytest
 import safetensors.numpy
 from support.encoded_updates import encoded_update
 from support.memory_store import MemoryStore
-from support.round_kit import PREFIX, document, make_round, output_tensors, spec
+from support.round_kit import PREFIX, document, make_round, output_tensors, run, spec
 from support.small_updates import aggregate, reasons, warned
 
+from gradsharding._coordinator.rounds.checks import magnitudes
 from gradsharding._coordinator.rounds.collection.collect import Collector
 from gradsharding._coordinator.rounds.reading.base_model import read_base_inputs
 from gradsharding._coordinator.rounds.state.step import Calls
@@ -381,3 +382,18 @@ def test_further_update_costs_its_header_and_one_read_per_sampled_tensor():
         requests.clear()
         assert len(collector.collect().accepted) == 2
     assert requests == [PREFIX, *[f"{PREFIX}last.safetensors"] * 5]
+
+
+def test_round_that_was_planned_with_an_earlier_advice_keeps_its_plan(
+    bucket, platform, monkeypatch
+):
+    earlier = "its values are far larger than the other updates': list them in aggregation.buffers"
+    fill(bucket, [trained(1), trained(2), trained(3), normal(4, 50)])
+    round_spec = spec(**AFTER_MODEL)
+    with monkeypatch.context() as patch:
+        patch.setattr(magnitudes, "_HUGE", earlier)
+        make_round(bucket, wait=False, spec=round_spec).reconcile(Calls())
+    run(make_round(bucket, wait=False, spec=round_spec), platform)
+    assert [row["reason"] for row in document(bucket)["rejected"]] == [earlier]
+    expected = np.mean([trained(seed) for seed in (1, 2, 3)], axis=0)
+    np.testing.assert_allclose(output_tensors(bucket)["w"], expected, atol=1e-6)
