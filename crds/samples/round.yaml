@@ -1,6 +1,6 @@
 # One round of federated averaging. Copy this file, edit the lines marked "change", then run:
 #
-#   kubectl create secret generic -n NAMESPACE store-credentials --from-literal=accessKey=... --from-literal=secretKey=...
+#   kubectl create secret generic -n NAMESPACE store-credentials --from-env-file=keys.env  # lines: accessKey=..., secretKey=...
 #   kubectl apply -n NAMESPACE -f round.yaml
 #   kubectl get -n NAMESPACE agground -w
 #

@@ -1,7 +1,7 @@
 # A series of rounds, each starting from the previous round's model. Clients find the current model through the
 # pointer. Copy this file, edit the lines marked "change", upload the initial model, then run:
 #
-#   kubectl create secret generic -n NAMESPACE store-credentials --from-literal=accessKey=... --from-literal=secretKey=...
+#   kubectl create secret generic -n NAMESPACE store-credentials --from-env-file=keys.env  # lines: accessKey=..., secretKey=...
 #   kubectl apply -n NAMESPACE -f series.yaml
 #   kubectl get -n NAMESPACE agground -w
 #

@@ -6,7 +6,7 @@
 #
 # Create the noise secret with:
 #
-#   kubectl create secret generic digits-noise -n NAMESPACE --from-literal=noise="$(openssl rand -hex 32)"
+#   openssl rand -hex 32 | tr -d '\n' | kubectl create secret generic digits-noise -n NAMESPACE --from-file=noise=/dev/stdin
 #
 # See ../round.yaml for the common fields.
 apiVersion: gradsharding.dev/v1alpha1
