@@ -29,7 +29,6 @@ DEFAULTS = {
         "memoryMiB": 256,
         "timeoutSeconds": 300,
         "backoffLimit": 3,
-        "maxConcurrency": 16,
     },
     "suspend": False,
 }

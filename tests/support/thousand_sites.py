@@ -42,7 +42,7 @@ async def coordinate(resource):
     build = TaskBuilder(round_.context.keys, bucket, bucket, spec.function.timeout_seconds, 0.0)
     # A dispatcher holds the task of every running shard.
     shards = range(len(plan.shards))
-    running = shards[: spec.function.max_concurrency]
+    running = shards[: spec.function.concurrency]
     tasks = [build(plan, shard, plan.shard_parts(shard), plan.sizing) for shard in running]
     bodies = [task.to_json() for task in tasks]
     first = replace(tasks[0], budget_seconds=ONE_PART_SECONDS)

@@ -1150,8 +1150,8 @@ spec:
                       type: integer
                       format: int32
                       description: >-
-                        maxConcurrency is the maximum number of concurrent invocations for this round. Unset means 16.
-                      default: 16
+                        maxConcurrency is the maximum number of concurrent invocations for this round. Unset means 128
+                        on Lambda with AWS S3, and otherwise 16.
                       minimum: 1
                       maximum: 1000
                     shards:

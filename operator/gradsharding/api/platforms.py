@@ -10,6 +10,9 @@ from gradsharding.api.fields import not_among
 from gradsharding.errors import RoundFailed
 from gradsharding.errors.reason import Group, Reason
 
+DEFAULT_CONCURRENCY = 16
+"""More functions need a cluster's room or a store's bandwidth, which the planner cannot see."""
+
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
@@ -26,6 +29,7 @@ class Capabilities:
         requests_cost: Whether store requests are billed, which favors a few large parts over many
             concurrent reads.
         task_expansion: Bytes of payload per byte of a compressed task.
+        concurrency_on_s3: The default ``maxConcurrency`` if the functions use AWS S3.
     """
 
     memory_mib: range
@@ -36,6 +40,7 @@ class Capabilities:
     mib_per_processor: int | None = None
     requests_cost: bool = False
     task_expansion: float = 1.0
+    concurrency_on_s3: int = DEFAULT_CONCURRENCY
 
     def share(self, memory_mib: float) -> float:
         """Estimate the CPU available to one thread of a function.
@@ -116,6 +121,7 @@ LAMBDA = Declaration(
         mib_per_processor=1769,
         requests_cost=True,
         task_expansion=4 / 3,  # base64
+        concurrency_on_s3=128,
     ),
     own_field="lambda.functionName",
     on_command_line=True,

@@ -1,9 +1,10 @@
 """Validated sections of a round's spec. Durations are in seconds, and None means unset."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from gradsharding._shared.documents.keys import PATCH_SUFFIX
+from gradsharding.api.platforms import DEFAULT_CONCURRENCY
 from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.encoding import QUANTIZATIONS, Quantization
 from gradsharding_reducer.methods import method_of
@@ -233,7 +234,7 @@ class LambdaSpec:
 class FunctionSettings:
     """The platform and resource limits of the reducer functions.
 
-    If ``shards`` is None, the planner chooses a count of up to ``max_concurrency``. ``aws_lambda``
+    If ``shards`` is None, the planner chooses a count of up to ``concurrency``. ``aws_lambda``
     is set if and only if the platform is Lambda.
     """
 
@@ -241,6 +242,22 @@ class FunctionSettings:
     memory_mib: int
     timeout_seconds: int
     backoff_limit: int
-    max_concurrency: int
+    max_concurrency: int | None
     shards: int | None
     aws_lambda: LambdaSpec | None
+    default_concurrency: int = field(default=DEFAULT_CONCURRENCY, compare=False)
+    """The limit without ``max_concurrency``. A runner derives it from the platform and the store
+    that it really uses, so it is no field of the resource."""
+
+    @property
+    def concurrency(self) -> int:
+        """The most invocations that the round runs at once."""
+        return self.max_concurrency or self.default_concurrency
+
+    def within_quota(self, quota: int | None) -> FunctionSettings:
+        """Lower a wide default to the quota that a runner has met, if any."""
+        if quota is None:
+            return self
+        # Other users of the account may have caused a low quota, and may end at any time.
+        room = max(quota, DEFAULT_CONCURRENCY)
+        return replace(self, default_concurrency=min(self.default_concurrency, room))

@@ -1,14 +1,16 @@
 """``run`` reports an unusable platform before sites train, and outlasts a later outage."""
 
+import asyncio
 import json
 from dataclasses import replace
 
 import pytest
 from support.inline_platform import InlinePlatform
-from support.lambda_platform import fake  # noqa: F401 - a fixture
+from support.lambda_platform import FUNCTION, fake  # noqa: F401 - a fixture
 from support.round_kit import SOON
 from support.series_kit import POINTER, fill, outputs, series
 
+from gradsharding._tools.session.connections import open_platform
 from gradsharding.errors import RoundFailed
 from gradsharding.errors.reason import Reason
 
@@ -33,6 +35,33 @@ def test_only_an_unfinished_series_needs_its_function(bucket, command, file, req
 
     assert command("run", file)[0] == 0
     assert command("run", file, "--platform", "lambda")[0] == 0
+
+
+def test_rounds_of_a_series_share_the_pause_between_wakes(bucket, wired, command, file, request):
+    service = request.getfixturevalue("fake")
+    opened = []
+
+    def open_lambda_too(_label, *arguments):
+        opened.append(open_platform("lambda", *arguments))
+        return InlinePlatform(bucket.origin)
+
+    async def wakes_after_work(first, second):
+        async with first.turn("round"):
+            pass
+        await second.wake(replace(FUNCTION, at_once=1))
+        async with second.turn("round"):  # which waits for the wakes
+            pass
+        await second.release()
+        return len(service.bodies)
+
+    wired["open_platform"] = open_lambda_too
+    for _ in range(2):
+        bucket.delete([info.key for info in bucket.list("")])
+        fill(bucket)
+        assert command("run", file)[0] == 0
+    first, second, _, of_other_run = opened
+    assert asyncio.run(wakes_after_work(first, second)) == 0
+    assert asyncio.run(wakes_after_work(first, of_other_run)) == 1
 
 
 def fail_invocations(bucket, wired, reason, count):

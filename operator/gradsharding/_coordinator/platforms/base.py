@@ -34,7 +34,7 @@ class FunctionSpec:
     Attributes:
         memory_mib: The memory cap of each invocation.
         timeout_seconds: The time limit of each invocation.
-        max_concurrency: The spec's limit on concurrent invocations.
+        max_concurrency: The round's limit on concurrent invocations.
         at_once: The largest number of this round's shards that run concurrently.
         origins: The store origins that functions may connect to, as ``scheme://host:port``.
         ca_pem: Additional certificates to trust, in PEM format.
@@ -236,6 +236,54 @@ class BillsWakes(Protocol):
 
 
 @runtime_checkable
+class PacksTasks(Protocol):
+    """A platform that sends a task in a smaller form. A round then keeps only that form."""
+
+    def pack(self, task: ReduceTask) -> bytes:
+        """Encode a task. It is called in a thread.
+
+        Args:
+            task: The task, with presigned URLs.
+
+        Returns:
+            The payload for ``invoke_packed``.
+
+        Raises:
+            RoundFailed: The task is too large.
+        """
+        ...
+
+    async def invoke_packed(self, payload: bytes) -> ReduceResult:
+        """Run one task, as ``invoke`` does.
+
+        Args:
+            payload: The result of ``pack``.
+
+        Returns:
+            The reducer's result.
+        """
+        ...
+
+
+@runtime_checkable
+class ObservesQuota(Protocol):
+    """A platform whose account may admit fewer functions than a round would use by default."""
+
+    @property
+    def known_quota(self) -> int | None:
+        """The number of functions beyond which the runner has recently been throttled, if any."""
+        ...
+
+    async def probe_quota(self, count: int) -> None:
+        """Find out whether the quota is too low, unless that is known. It follows ``prepare``.
+
+        Args:
+            count: The number of functions that the round would run at once.
+        """
+        ...
+
+
+@runtime_checkable
 class ChecksEarly(Protocol):
     """A platform that a series can check before its sites train."""
 
@@ -386,13 +434,20 @@ class Unreachable(InvocationError):
 
     Attributes:
         prepare_anew: Call ``prepare`` again first, because the function may be gone or not ready.
+        is_refused: It is certain that no function has started.
     """
 
     def __init__(
-        self, detail: str = "", request_id: str = "", *, prepare_anew: bool = False
+        self,
+        detail: str = "",
+        request_id: str = "",
+        *,
+        prepare_anew: bool = False,
+        is_refused: bool = False,
     ) -> None:
         super().__init__(detail, request_id)
         self.prepare_anew = prepare_anew
+        self.is_refused = is_refused
 
 
 class NodeLost(Unreachable):

@@ -23,20 +23,20 @@ class ReleaseCheck:
     function: str
     fix: str
 
-    def rejected(self, task: ReduceTask, detail: str) -> None:
+    def rejected(self, task: bytes, detail: str) -> None:
         """Check a task that the reducer rejected as invalid.
 
         If this release accepts the task, it has a field, method or value that the reducer lacks.
 
         Args:
-            task: The rejected task.
+            task: The rejected task's JSON.
             detail: The reducer's error message, without URLs.
 
         Raises:
             RoundFailed: ``FunctionOutdated``.
         """
         try:
-            ReduceTask.from_json(task.to_json())
+            ReduceTask.from_json(task)
         except ContractError:
             return
         raise self._failure(f"it does not support this round ({detail:.160})")

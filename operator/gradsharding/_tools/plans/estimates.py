@@ -49,7 +49,7 @@ def estimated(
                 replace(work, may_slice=allows_slices),
                 function.memory_mib,
                 shards,
-                function.max_concurrency,
+                function.concurrency,
             )
             for work, shards in zip(works, counts, strict=True)
         ]
@@ -73,7 +73,7 @@ def higher_limits(
     """Estimate a round that takes ``seconds`` with each higher ``maxConcurrency`` that shortens it."""
     rows: list[EstimateRow] = []
     for limit in HIGHER_LIMITS:
-        if limit <= spec.function.max_concurrency:
+        if limit <= spec.function.concurrency:
             continue
         wider = replace(spec, function=replace(spec.function, max_concurrency=limit))
         row = estimated(wider, plans, tuning, in_series=in_series)
@@ -96,10 +96,10 @@ def comparison(
 
     def price(memory_mib: int, shards: int) -> Estimate:
         return together(
-            [estimate(work, memory_mib, shards, function.max_concurrency) for work in works]
+            [estimate(work, memory_mib, shards, function.concurrency) for work in works]
         )
 
-    found = compare(price, function.max_concurrency, memories=MEMORIES, also=own)
+    found = compare(price, function.concurrency, memories=MEMORIES, also=own)
     egress = _egress(plans[-1])
     return {
         "prices": {"date": PRICES.date, "source": PRICES.source, "arch": "x86_64"},

@@ -83,15 +83,15 @@ def size_for(
         except RoundFailed:
             return inf
 
-    current = estimate(own.memory_mib, own.max_concurrency)
+    current = estimate(own.memory_mib, own.concurrency)
     # Memory comes first, so that it also suits an account whose quota allows no more functions.
-    fast_mib = fast_memory(lambda size: seconds(size, own.max_concurrency), own.memory_mib)
-    limit = fast_concurrency(lambda count: seconds(fast_mib, count), own.max_concurrency)
-    if not is_worth_changing(seconds(fast_mib, own.max_concurrency), seconds(fast_mib, limit)):
-        limit = own.max_concurrency
+    fast_mib = fast_memory(lambda size: seconds(size, own.concurrency), own.memory_mib)
+    limit = fast_concurrency(lambda count: seconds(fast_mib, count), own.concurrency)
+    if not is_worth_changing(seconds(fast_mib, own.concurrency), seconds(fast_mib, limit)):
+        limit = own.concurrency
     needs_memory = any(
         is_worth_changing(seconds(own.memory_mib, count), seconds(fast_mib, count))
-        for count in (own.max_concurrency, limit)
+        for count in (own.concurrency, limit)
     )
     memory_mib = fast_mib if needs_memory else own.memory_mib
     if not is_worth_changing(current["seconds"], seconds(memory_mib, limit)):
@@ -115,9 +115,9 @@ def size_for(
     if memory_mib != own.memory_mib:
         fields[f"{section}.memoryMiB"] = memory_mib
         change["command"] = _commands(spec, profile).configure(f"--memory-size {memory_mib}")
-    if limit != own.max_concurrency:
+    if limit != own.concurrency:
         fields[f"{section}.maxConcurrency"] = limit
-        change["seconds_at_own_concurrency"] = seconds(memory_mib, own.max_concurrency)
+        change["seconds_at_own_concurrency"] = seconds(memory_mib, own.concurrency)
     return SizeAdvice(fast_mib, change)
 
 

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import cast
 
+from gradsharding._coordinator.execution.functions import with_default_concurrency
 from gradsharding._coordinator.planning.estimates.traffic import planned_bytes
 from gradsharding._coordinator.planning.inputs.participant import Participant
 from gradsharding._coordinator.planning.inputs.secure import SecurePlan
@@ -37,6 +38,7 @@ from gradsharding._tools.plans.plan_document import (
 )
 from gradsharding._tools.plans.site_needs import UnplannedRound
 from gradsharding._tools.plans.storage import planned_storage
+from gradsharding.api.platforms import declared
 from gradsharding.api.spec import RoundSpec, cli_uid
 from gradsharding.errors import RoundFailed
 from gradsharding.errors.reason import Reason
@@ -79,6 +81,7 @@ def preview(
         RoundFailed: No update is valid, or the round does not fit its functions.
         StoreError: The store is unreachable or denies access.
     """
+    spec = with_default_concurrency(spec, updates, declared(spec.function.platform).capabilities)
     if spec.secure is not None:
         needed = max(spec.updates.min_count, spec.secure.roster.threshold)
         spec = replace(spec, updates=replace(spec.updates, min_count=needed))

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from gradsharding._coordinator.execution.driver import RoundDriver, Watch
-from gradsharding._coordinator.execution.functions import CaPem, function_spec
+from gradsharding._coordinator.execution.functions import CaPem, for_platform, function_spec
 from gradsharding._coordinator.execution.store_retries import retry_until_reachable
 from gradsharding._coordinator.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding._coordinator.platforms.base import Platform, StartsEarly
@@ -115,7 +115,7 @@ def execute_round(
     slips = method_slips(spec, runtime)
     updates, output = runtime.buckets(spec)
     with runtime.cluster_hint(spec), observing as observer:
-        opened = runtime.open_platform(platform, spec, runtime.profile, observer.read, None)
+        opened = runtime.open_platform(platform, spec, runtime.profile, observer.read)
         work = run_on_platform(
             spec,
             updates,
@@ -188,6 +188,7 @@ async def run_on_platform(
     """
     if spec.suspend:
         raise ResourceError("spec.suspend is true: set it to false to start the round")
+    spec = for_platform(spec, updates, platform)
     options = RoundOptions(
         started=time.time() if opened is None else opened,
         policy=policy,

@@ -19,7 +19,7 @@ from gradsharding._tools.running.rounds import run_on_platform
 from gradsharding._tools.running.series_loop import SeriesEnd, SeriesRun, ServeSites
 from gradsharding._tools.session.arguments import check_callback, require_posix
 from gradsharding._tools.session.background import BackgroundLoop
-from gradsharding._tools.session.connections import following_certificates
+from gradsharding._tools.session.connections import following_certificates, lambda_access
 from gradsharding._tools.session.custom_method import (
     check_method_file,
     is_method_replaced,
@@ -125,6 +125,7 @@ def execute_series(
     """Run a series for the SDK or the CLI. ``run`` supplies the event loop and handles Ctrl-C."""
     started = time.monotonic()
     pool = ReducerPool()
+    kept = (pool, lambda_access(runtime.profile))
     runtime.check_platform(platform)
     first = series.round(series.first_round, None)
     updates, output = runtime.buckets(first)
@@ -146,7 +147,7 @@ def execute_series(
                 on_step(step)
                 observer.watch(step, calls)
 
-            opened = runtime.open_platform(platform, spec, runtime.profile, observer.read, pool)
+            opened = runtime.open_platform(platform, spec, runtime.profile, observer.read, *kept)
             return await run_on_platform(
                 spec,
                 updates,
@@ -182,7 +183,7 @@ def execute_series(
     )
 
     async def check_platform() -> None:
-        opened = runtime.open_platform(platform, first, runtime.profile, lambda *_: None, pool)
+        opened = runtime.open_platform(platform, first, runtime.profile, lambda *_: None, *kept)
         check_method_file(first, runtime)
         if callbacks.on_slip is not None:
             for warning in method_slips(first, runtime):

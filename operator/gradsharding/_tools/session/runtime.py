@@ -24,16 +24,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from gradsharding._coordinator.platforms.base import Platform
-    from gradsharding._coordinator.platforms.local.pool import ReducerPool
     from gradsharding._shared.store import Bucket
     from gradsharding._shared.store.checks import Bench
     from gradsharding._tools.custom_methods.method_file import Reference
     from gradsharding.api.spec import RoundSpec
 
     OpenBuckets = Callable[[RoundSpec, str | None, str | None], tuple[Bucket, Bucket]]
-    OpenPlatform = Callable[
-        [str, RoundSpec, str | None, Callable[[int, int], object], ReducerPool | None], Platform
-    ]
+    OpenPlatform = Callable[..., Platform]
     OpenBench = Callable[[connections.CheckTarget, str | None], Bench]
 
 

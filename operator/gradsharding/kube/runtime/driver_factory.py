@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from gradsharding._coordinator.execution.driver import RoundDriver
+from gradsharding._coordinator.execution.functions import for_platform
 from gradsharding._coordinator.execution.retries import Pauses
 from gradsharding._coordinator.planning.inputs.noise import MIN_SECRET_BYTES
 from gradsharding._coordinator.planning.sizing.tuning import Tuning
@@ -222,7 +223,9 @@ class DriverFactory:
             # A restart of the operator does not renew the deadline of a single round either.
             monotonic=self.monotonic if identity.is_in_series else None,
         )
-        round_ = Round(spec, identity.uid, updates, output, options)
+        round_ = Round(
+            for_platform(spec, updates, platform), identity.uid, updates, output, options
+        )
         return RoundDriver(
             round_,
             platform,

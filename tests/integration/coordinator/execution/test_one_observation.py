@@ -64,6 +64,7 @@ class Stepped:
         self.dispatcher = make_dispatcher(self.round, platform, pauses=pauses)
         if clock is not None:
             self.dispatcher._clock = self.dispatcher._monotonic = clock
+            self.dispatcher._log._clock = clock
 
     async def observe(self, intent=Intent.RUN):
         """Take a snapshot and reconcile, without following the step."""
@@ -304,7 +305,7 @@ def test_queueing_does_not_count_as_no_progress(bucket):
         stepped = Stepped(bucket, platform, clock)
         async with slots.take("another round"):
             await stepped.until_calls()
-            while not stepped.dispatcher._queueing:
+            while not stepped.dispatcher._admission.queueing:
                 await asyncio.sleep(0)
             for _ in range(100):
                 clock.now += 50.0

@@ -109,7 +109,7 @@ def test_retry_after_a_store_failure_keeps_it(bucket):
 
 def test_reducer_that_rejects_its_task_is_outdated(bucket):
     def reject(task, _number):
-        ReleaseCheck("the function", "Update it.").rejected(task, "unknown field")
+        ReleaseCheck("the function", "Update it.").rejected(task.to_json(), "unknown field")
 
     finished, tunings = finish(bucket, reject)
     assert finished.reason == "FunctionOutdated"

@@ -29,9 +29,15 @@ from gradsharding._coordinator.execution.driver import RoundDriver
 from gradsharding._coordinator.planning.estimates.slicing import FEW_CONNECTIONS
 from gradsharding._coordinator.planning.sizing.tuning import Tuning
 from gradsharding._coordinator.platforms.aws_lambda.quota import ObservedQuota
-from gradsharding._coordinator.platforms.base import FunctionFailed, Throttled, TimedOut
+from gradsharding._coordinator.platforms.base import (
+    FunctionFailed,
+    Throttled,
+    TimedOut,
+    Unreachable,
+)
 from gradsharding._coordinator.rounds.report import report
 from gradsharding._coordinator.rounds.rules.cleanup import remove_late
+from gradsharding._coordinator.rounds.state.step import Calls, Intent
 from gradsharding._tools.verification.verify import verify
 from gradsharding.errors.reason import Reason
 from gradsharding_reducer.network.allowed_origins import AllowedOrigins
@@ -42,6 +48,7 @@ BASE = "round/base.safetensors"
 FUNCTION = ON_LAMBDA | {"memoryMiB": 128, "maxConcurrency": 16, "backoffLimit": 1}
 ONE_PART = 500
 """Elements that fill less than the store's smallest part."""
+NOT_READY = Unreachable("the function is not ready", prepare_anew=True, is_refused=True)
 
 
 def fill(bucket, elements=ONE_PART):
@@ -197,16 +204,71 @@ def test_slice_that_has_changed_is_not_joined_and_blames_no_update(bucket, store
     assert [is_join(task) for task in platform.tasks[3:]] == [True, False]
 
 
-def test_throttled_join_keeps_its_slices(bucket, store):
+@pytest.mark.parametrize("error", [Throttled(), Unreachable("Lambda returned 500"), NOT_READY])
+def test_join_that_is_turned_away_keeps_its_slices(bucket, store, error):
     fill(bucket)
 
     def throttle(_task, number):
         if number == 4:
-            raise Throttled
+            raise error
 
     platform = BilledPlatform(store.origin, throttle)
     assert run(sliced_round(bucket), platform).succeeded
     assert [is_join(task) for task in platform.tasks] == [False] * 3 + [True] * 2
+
+
+def test_slices_wait_for_a_function_that_is_being_restored(bucket, store, caplog):
+    updates = fill(bucket)
+
+    class Restoring(BilledPlatform):
+        preparations = 0
+
+        async def prepare(self, function):
+            self.preparations += 1
+
+    def reject(_task, number):
+        if 2 <= number <= 20:
+            raise NOT_READY
+
+    platform = Restoring(store.origin, reject)
+    manifest = run(sliced_round(bucket), platform).document
+    assert_mean(bucket, updates)
+    assert Counter(row["outcome"] for row in manifest["attempts"]) == {"Done": 4, "Unreachable": 19}
+    assert is_join(platform.tasks[-1])
+    assert platform.preparations > 1
+    assert not caplog.records  # no function ran for a rejected invocation
+
+
+def test_suspension_lets_running_slices_finish_and_keeps_them(bucket, store):
+    updates = fill(bucket)
+    may_end = asyncio.Event()
+
+    class Held(BilledPlatform):
+        running = 0
+
+        async def invoke(self, task, attempt):
+            self.running += 1
+            await may_end.wait()
+            return await super().invoke(task, attempt)
+
+    async def scenario():
+        platform = Held(store.origin)
+        round_ = sliced_round(bucket, function=FUNCTION | {"maxConcurrency": 2})
+        driver = RoundDriver(round_, platform, pauses=NO_PAUSES)
+        while platform.running < 2:
+            await driver.step()
+        await driver.step(Intent.SUSPEND)
+        may_end.set()
+        while driver.dispatcher.snapshot().running:
+            await driver.wait(0.01)
+            await driver.step(Intent.SUSPEND)
+        assert [row.outcome for row in driver.dispatcher.snapshot().attempts] == ["Done"] * 2
+        assert platform.running == 2
+        await driver.run()
+        return platform.tasks
+
+    assert [is_join(task) for task in asyncio.run(scenario())] == [False] * 3 + [True]
+    assert_mean(bucket, updates)
 
 
 def test_endless_throttling_fails_the_round_as_without_slices(bucket, store):
@@ -316,3 +378,25 @@ def test_interrupted_run_names_the_folder_and_the_next_run_clears_it(bucket, sto
     assert run(sliced_round(bucket), BilledPlatform(store.origin)).succeeded
     assert_mean(bucket, updates)
     assert not keys_under(bucket, FOLDER)
+
+
+def test_run_that_resumes_a_sliced_round_names_the_folder_of_its_predecessors_slices(
+    bucket, store, caplog
+):
+    """A killed run prints nothing, and its functions may store their slices after the cleanup."""
+    fill(bucket)
+    killed = sliced_round(bucket)
+    while not killed.reconcile(Calls()).missing:
+        pass
+    assert run(sliced_round(bucket), BilledPlatform(store.origin)).succeeded
+    (warning,) = caplog.records
+    assert f"federation/{FOLDER}uid-1/" in warning.getMessage()
+
+
+def test_run_that_resumes_whole_shards_names_no_folder(bucket, store, caplog):
+    fill(bucket)
+    killed = make_round(bucket, wait=False)
+    while not killed.reconcile(Calls()).missing:
+        pass
+    assert run(make_round(bucket, wait=False), BilledPlatform(store.origin)).succeeded
+    assert not caplog.records

@@ -2,15 +2,21 @@
 
 import asyncio
 import base64
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from support.round_kit import manifest
+from support.sliced_rounds import ON_LAMBDA
 
+from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
+from gradsharding._shared.store.credentials import static
 from gradsharding.api.spec import parse_round
 from gradsharding.kube.runtime.driver_factory import MAX_CERTIFICATE_BYTES, DriverFactory
 from gradsharding.kube.runtime.endpoints import EndpointRefused
 from gradsharding.kube.runtime.secrets import RotatingKeys, SecretUnusable
 from gradsharding.kube.runtime.settings import PodSettings, Settings
+from gradsharding.kube.wiring import connect_bucket
 
 ADDRESSES = {"kubernetes.default.svc": ["10.96.0.1"], "default.svc": []}
 
@@ -103,3 +109,25 @@ def test_certificate_size_limit(size):
     else:
         with pytest.raises(SecretUnusable, match=r"ca\.crt.*128,001"):
             asyncio.run(read)
+
+
+@pytest.mark.parametrize(("endpoint", "limit"), [(None, 128), ("https://minio.storage.svc", 16)])
+def test_round_on_lambda_is_wide_only_on_s3(endpoint, limit):
+    wanted = parse_round(manifest(store={"endpoint": endpoint}, function=ON_LAMBDA))
+    wired = replace(
+        factory(),
+        bucket=connect_bucket,
+        platform=lambda *_: LambdaPlatform("f"),
+        ambient=lambda: static("any", "keys"),
+    )
+    identity = SimpleNamespace(
+        namespace="federation",
+        owner={},
+        uid="uid",
+        store="store",
+        created=0.0,
+        is_in_series=False,
+        has_pointer=False,
+    )
+    driver = wired.driver(wanted, identity, RotatingKeys(), "")
+    assert driver.round.context.spec.function.concurrency == limit

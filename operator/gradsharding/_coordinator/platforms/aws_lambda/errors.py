@@ -212,7 +212,7 @@ def unreachable_error(error: Exception) -> InvocationError | RoundFailed:
         case aws.ClientError():
             return _client_error(error)
         case CredentialsFailed() | aws.InvalidConfigError():
-            return Unreachable(str(error))
+            return Unreachable(str(error), is_refused=True)
         case aws.ReadTimeoutError():
             return TimedOut("no response within the timeout")
         case aws.ParamValidationError() | aws.UnknownServiceError():
@@ -220,7 +220,9 @@ def unreachable_error(error: Exception) -> InvocationError | RoundFailed:
                 f"internal error: boto3 rejected the request ({type(error).__name__})"
             )
         case _:  # connection errors, truncated responses, unreachable instance metadata
-            return Unreachable(f"Lambda is unreachable ({type(error).__name__})")
+            detail = f"Lambda is unreachable ({type(error).__name__})"
+            never_connected = aws.EndpointConnectionError | aws.ConnectTimeoutError
+            return Unreachable(detail, is_refused=isinstance(error, never_connected))
 
 
 def _client_error(error: aws.ClientError) -> InvocationError | RoundFailed:
@@ -244,7 +246,7 @@ def _client_error(error: aws.ClientError) -> InvocationError | RoundFailed:
         detail = f"the function is not ready ({code})"
         if remedy := TEMPORARY[code]:
             detail += f": if that persists, {remedy}"
-        return Unreachable(detail, request, prepare_anew=True)
+        return Unreachable(detail, request, prepare_anew=True, is_refused=True)
     if status >= 500 or status == 0:
         return Unreachable(f"Lambda returned {status} {code}", request)
     return FunctionFailed(f"Lambda rejected the invocation: {status} {code}", request)

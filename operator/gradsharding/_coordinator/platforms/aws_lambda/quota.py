@@ -6,7 +6,7 @@ throttled repeatedly, each time at the price of a listing, and would sleep while
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from gradsharding._coordinator.platforms.base import Throttled
@@ -19,9 +19,17 @@ _UNLIMITED = sys.maxsize
 
 
 class ObservedQuota:
-    """After throttling, admits only as many invocations as were running. Use from one event loop."""
+    """After throttling, admits only as many invocations as were running. Use from one event loop.
 
-    def __init__(self, limit_seconds: float = LIMIT_SECONDS) -> None:
+    ``on_throttled`` receives that number.
+    """
+
+    def __init__(
+        self,
+        on_throttled: Callable[[int], None] = lambda _running: None,
+        limit_seconds: float = LIMIT_SECONDS,
+    ) -> None:
+        self._on_throttled = on_throttled
         self._limit_seconds = limit_seconds
         self._slots = Slots(_UNLIMITED)
         self._expiry: asyncio.TimerHandle | None = None
@@ -49,6 +57,7 @@ class ObservedQuota:
         self._slots.resize(_UNLIMITED)
 
     def _limit_to(self, running: int) -> None:
+        self._on_throttled(running)
         if not running:
             # No invocation of this round will free a slot, so the backoff must pace the retries.
             self.reset()

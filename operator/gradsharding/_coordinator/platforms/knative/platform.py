@@ -289,7 +289,8 @@ class KnativePlatform:
         async with self._watched(), self._until_aborted(started):
             status, text, pod = await self._post(body, headers, function)
         if status == 400 and (detail := _detail(text)).startswith("task"):
-            await asyncio.to_thread(self._release_check().rejected, task, detail)
+            release = self._release_check()
+            await asyncio.to_thread(lambda: release.rejected(task.to_json(), detail))
         return await self._classify(status, text, pod, function, started)
 
     def _release_check(self) -> ReleaseCheck:

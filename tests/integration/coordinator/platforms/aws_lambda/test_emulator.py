@@ -8,6 +8,7 @@ import json
 import signal
 import threading
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 
 import pytest
 from support.lambda_front import LambdaFront
@@ -273,6 +274,51 @@ def test_sliced_round_has_the_exact_mean_and_bills_every_slice(task_root, tmp_pa
     assert finished.document["slices"] == 6
     assert finished.document["cost"]["calls"] == front.calls == 6 + 2
     assert finished.document["cost"]["estimated_calls"] == 0
+
+
+S3_HOST = "s3.us-east-1.amazonaws.com"
+S3_ON_LOOPBACK = f"""
+import json
+from gradsharding_reducer.entrypoints import aws_lambda
+
+def handler(event, context):
+    assert "gzip" not in event
+    local = json.dumps(event).replace("{S3_HOST}", "127.0.0.1")
+    return aws_lambda.handler(json.loads(local), context)
+"""
+"""A handler that sends the requests for S3 to our store, whose signatures do not cover the host."""
+
+
+def test_default_on_s3_probes_the_quota_and_runs_more_than_16_functions(
+    task_root, tmp_path, monkeypatch, capsys
+):
+    updates = [(tensors(seed, 160_000), 10 + seed) for seed in range(2)]
+    function = ON_LAMBDA | {"memoryMiB": 128, "timeoutSeconds": 60}
+    with strict_memory_store(min_part=65536) as store:
+        s3 = store.origin.replace("127.0.0.1", S3_HOST)
+        bucket = store.bucket("federation")
+        for i, (values, examples) in enumerate(updates):
+            upload(bucket, f"client-{i}.safetensors", values, examples)
+        round_file = tmp_path / "round.yaml"
+        round_file.write_text(json.dumps(manifest(store={"publicEndpoint": s3}, function=function)))
+        wiring = Wiring(open_buckets=lambda *_: (bucket, bucket), tuning=replace(TUNING, slices=2))
+        with LambdaFront(
+            task_root,
+            tmp_path,
+            memory_mb=128,
+            origins=[s3, store.origin],
+            handler="s3_on_loopback.handler",
+        ) as front:
+            (tmp_path / "ric/s3_on_loopback.py").write_text(S3_ON_LOOPBACK)
+            monkeypatch.setenv("AWS_ENDPOINT_URL_LAMBDA", front.url)
+            arguments = ["run", str(round_file), "--platform", "lambda", "--no-wait", "--json"]
+            assert main(arguments, wiring) == 0
+        assert_mean(bucket, updates)
+        cost = document(bucket)["cost"]
+    shards = json.loads(capsys.readouterr().out)["shards"]
+    assert shards["slices"] > 16
+    assert front.most_at_once > 16
+    assert cost["wakes"] == shards["slices"]
 
 
 def test_run_command_uses_deployed_function(task_root, tmp_path, monkeypatch, capsys):

@@ -1,14 +1,20 @@
-"""Hundreds of concurrent invocations: open files, certificates and handshakes."""
+"""Hundreds of concurrent invocations: open files, certificates, handshakes and memory."""
 
 import asyncio
+import json
 import resource
 import socket
 import ssl
+import subprocess
+import sys
 import threading
 from pathlib import Path
 
 import pytest
+from support.address_check import guarded_path
+from support.e2e.waiting import wait_for
 from support.lambda_platform import FUNCTION, RESULT, TASK
+from support.sliced_rounds import ON_LAMBDA
 
 from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
 from gradsharding._coordinator.platforms.base import Unreachable
@@ -101,3 +107,28 @@ def test_stalled_handshake_is_not_blamed_on_the_function(fake):
         invoke_together(
             fake, 1, f"https://127.0.0.1:{silent.getsockname()[1]}", connect_seconds=0.2
         )
+
+
+def peak_with_all_running(fake, **function):
+    """Return the number of functions of a round of 4,000 updates, and its runner's peak in MiB."""
+    measured = threading.Event()
+    fake.bodies.clear()
+    fake.response = lambda _handler: measured.wait()
+    settings = json.dumps(ON_LAMBDA | {"timeoutSeconds": 900, "maxConcurrency": 128} | function)
+    command = [sys.executable, "-m", "support.many_urls", settings]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as runner:
+        try:
+            functions = int(runner.stdout.readline())
+            wait_for("all invocations", lambda: len(fake.bodies) == functions, seconds=300)
+            return functions, int(runner.communicate(b"\n")[0])
+        finally:
+            measured.set()
+
+
+@pytest.mark.timeout(600)
+def test_slices_of_4000_updates_need_little_more_memory_than_whole_shards(fake, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", guarded_path(Path(__file__).parents[4]))
+    shards, whole_mib = peak_with_all_running(fake, shards=9)
+    slices, sliced_mib = peak_with_all_running(fake)
+    assert (shards, slices) == (9, 52)
+    assert sliced_mib <= 1.2 * whole_mib

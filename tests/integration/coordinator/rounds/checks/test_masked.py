@@ -319,7 +319,9 @@ def test_a_revision_keeps_the_streams_and_cannot_drop_a_survivor(bucket):
 def test_a_reducer_that_rejects_unmasking_is_outdated(bucket):
     task = next(one for one in tasks_of(bucket, planned(bucket, secure_spec())) if one.unmasking)
     with pytest.raises(RoundFailed, match="unmasking") as failure:
-        ReleaseCheck("the function", "Update it").rejected(task, "unknown field 'unmasking'")
+        ReleaseCheck("the function", "Update it").rejected(
+            task.to_json(), "unknown field 'unmasking'"
+        )
     assert failure.value.reason is Reason.FUNCTION_OUTDATED
 
 

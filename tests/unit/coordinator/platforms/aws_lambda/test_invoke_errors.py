@@ -4,7 +4,7 @@ import json
 
 import botocore.session
 import pytest
-from botocore.exceptions import ClientError
+from botocore.exceptions import ClientError, ConnectionClosedError, EndpointConnectionError
 from support.inline_platform import InlinePlatform
 from support.lambda_platform import CONFIGURATION, FUNCTION, TASK
 from support.memory_store import MemoryStore
@@ -131,3 +131,10 @@ def test_round_outlasts_the_reactivation_of_its_function(fake):
         assert_mean(bucket, updates)
     outcomes = [attempt["outcome"] for attempt in finished.document["attempts"]]
     assert outcomes == [*["Unreachable"] * 4, "Done"]
+
+
+def test_only_a_rejection_shows_that_no_function_has_started(ends):
+    assert ends["ResourceNotReadyException"].is_refused
+    assert not ends["ServiceException"].is_refused
+    assert unreachable_error(EndpointConnectionError(endpoint_url="")).is_refused
+    assert not unreachable_error(ConnectionClosedError(endpoint_url="")).is_refused
