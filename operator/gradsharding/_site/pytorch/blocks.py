@@ -47,14 +47,13 @@ def is_sharded(tensor: torch.Tensor) -> bool:
 
 
 def split_part(part: Part, item_bytes: int) -> Iterator[Part]:
-    """Split a part along its first dimension into pieces of about ``PIECE_BYTES``."""
-    for rows in pieces(shape_of(part), item_bytes, PIECE_BYTES):
-        if rows == ():
-            yield part
-        else:
-            first = part[0]
-            stop = min(first.start + rows.stop, first.stop)
-            yield (slice(first.start + rows.start, stop), *part[1:])
+    """Split a part into pieces of at most ``PIECE_BYTES``, in C order."""
+    for piece in pieces(shape_of(part), item_bytes, PIECE_BYTES):
+        cut = [
+            slice(outer.start + span.start, outer.start + span.stop)
+            for span, outer in zip(piece, part, strict=False)
+        ]
+        yield (*cut, *part[len(piece) :])
 
 
 def relative(part: Part, outer: Part) -> Part:

@@ -141,7 +141,7 @@ def chunks(
     """Yield the elements, minus the base, in C order as bytes. Assumes a little-endian machine.
 
     Args:
-        rows: A tensor, split anywhere along its first dimension.
+        rows: A tensor's consecutive pieces, in C order.
         base: The tensor to subtract.
         chunk_bytes: How much to copy from a device at a time.
     """
