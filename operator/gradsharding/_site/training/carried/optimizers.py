@@ -9,10 +9,25 @@ import torch
 from gradsharding._site.training.carried.tensor_memory import count_non_finite
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 _STEP_SIZE_ESTIMATE = ("d", "d_max", "d_numerator", "numerator_weighted", "k", "step")
 """The state that D-Adaptation and Prodigy keep in their parameter groups."""
+
+_STARTS_AT_ZERO = (
+    "step",
+    "exp_avg",
+    "exp_avg_sq",
+    "max_exp_avg_sq",
+    "exp_inf",
+    "square_avg",
+    "grad_avg",
+    "acc_delta",
+    "momentum_buffer",
+    "ax",
+    "prev",
+)
+"""State of the optimizers in ``torch.optim``."""
 
 
 def nested_optimizers(optimizer: object) -> list[Any]:
@@ -52,9 +67,12 @@ def discard_state(optimizer: object) -> None:
     for nested in nested_optimizers(optimizer):
         defaults = getattr(nested, "defaults", {})
         states = getattr(nested, "state", {})
+        captured = {id(parameter): group for parameter, group in _capturable(nested)}
         for parameter, state in list(states.items()):
             if "initial_accumulator_value" in defaults and "sum" in state:
                 _restart_adagrad(state, defaults["initial_accumulator_value"])
+            elif id(parameter) in captured and _can_restart(state):
+                _restart(state, float(captured[id(parameter)]["lr"]))
             else:
                 del states[parameter]
         if "d" in defaults and "growth_rate" in defaults:
@@ -62,10 +80,58 @@ def discard_state(optimizer: object) -> None:
                 _restart_estimate(group, defaults)
 
 
+def discard_gradients(parameters: Iterable[torch.Tensor], optimizer: object) -> None:
+    """Remove the gradients, or zero those to which a CUDA graph may go on writing."""
+    captured = {
+        id(parameter)
+        for nested in nested_optimizers(optimizer)
+        for parameter, _ in _capturable(nested)
+    }
+    for parameter in parameters:
+        if id(parameter) in captured and parameter.grad is not None:
+            parameter.grad.detach().zero_()
+        else:
+            parameter.grad = None
+
+
+def _capturable(optimizer: object) -> Iterator[tuple[torch.Tensor, dict[str, Any]]]:
+    """Yield each parameter, with its group, whose step a CUDA graph may have captured.
+
+    A graph keeps using the same memory. See
+    https://docs.pytorch.org/docs/stable/notes/cuda.html#cuda-graphs.
+    """
+    for group in groups_of(optimizer):
+        # SGD needs no flag for that. With dampening, a momentum of zero would differ from none.
+        is_sgd = isinstance(optimizer, torch.optim.SGD) and not group["dampening"]
+        for parameter in group["params"]:
+            if group.get("capturable") or (is_sgd and parameter.is_cuda):
+                yield parameter, group
+
+
+def _first_values(rate: float) -> dict[str, float]:
+    """Return the state of a new optimizer. Only NAdam, ASGD and Rprop have more than zeros."""
+    others = {"mu_product": 1.0, "mu": 1.0, "eta": rate, "step_size": rate}
+    return dict.fromkeys(_STARTS_AT_ZERO, 0.0) | others
+
+
+def _can_restart(state: dict[str, Any]) -> bool:
+    """False for another library's state, whose first values are unknown."""
+    return state.keys() <= _first_values(0).keys() and all(map(torch.is_tensor, state.values()))
+
+
+def _restart(state: dict[str, torch.Tensor], rate: float) -> None:
+    first = _first_values(rate)
+    for key, tensor in state.items():
+        _fill(tensor, first[key])
+
+
+def _fill(tensor: torch.Tensor, value: float) -> None:
+    tensor.fill_(complex(value, value) if tensor.is_complex() else value)
+
+
 def _restart_adagrad(state: dict[str, Any], initial: float) -> None:
     """Reset the state in place, because older versions create it only in their constructor."""
-    squares = state["sum"]
-    squares.fill_(complex(initial, initial) if squares.is_complex() else initial)
+    _fill(state["sum"], initial)
     state["step"] *= 0  # a tensor or a number
 
 
