@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from gradsharding._site.model_files.writing import dtype_in_files
+from gradsharding._site.pytorch.changes import trainable_names
 from gradsharding._site.pytorch.libraries import adapter_names, library_model
 from gradsharding._site.pytorch.sharded import gathered
 from gradsharding._site.pytorch.state import ALL, NEVER_WRITTEN, innermost
@@ -122,8 +123,40 @@ def unwrapped[T](file: Mapping[str, T], state: State) -> dict[str, T]:
 def naming_of(state: State, file: Shapes) -> Naming:
     """Find the naming under which most of a file's tensors fit the model.
 
-    The model's own names win a tie. Raises UpdateError for an unsupported adapter.
+    The model's own names win a tie. If no name matches, the file may be that of a submodule.
+
+    Raises:
+        UpdateError: The adapter is unsupported, or the file fits several submodules.
     """
+    naming = _naming_of_whole(state, file)
+    if naming.aliases or naming.conversions:
+        return naming
+    prefixes = _fitting_prefixes(state, file)
+    if len(prefixes) > 1:
+        raise UpdateError(
+            f"the file's tensors fit several trainable parts of the model ({listed(prefixes)}): "
+            "freeze all but one with requires_grad_(False), or use a file of the whole model"
+        )
+    if not prefixes:
+        return naming
+    return Naming({name: f"{prefixes[0]}.{name}" for name in file})
+
+
+def _fitting_prefixes(state: State, file: Shapes) -> list[str]:
+    """List the submodules that have all of a file's tensors. A frozen teacher does not count."""
+    if state.module is None or not file:
+        return []
+    paths = (name.split(".") for name in trainable_names(state))
+    prefixes = {".".join(path[:end]) for path in paths for end in range(1, len(path))}
+    shapes = {name: tuple(tensor.shape) for name, tensor in state.tensors.items()}
+    return sorted(
+        prefix
+        for prefix in prefixes
+        if all(shapes.get(f"{prefix}.{name}") == shape for name, shape in file.items())
+    )
+
+
+def _naming_of_whole(state: State, file: Shapes) -> Naming:
     naming = Naming(_own_names(state, file))
     library = library_model(state)
     if library is None:
