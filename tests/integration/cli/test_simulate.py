@@ -382,10 +382,11 @@ def test_script_that_leaves_early_ends_the_trial(desk):
 @pytest.mark.server
 @pytest.mark.soak
 @pytest.mark.parametrize("options", [(), ("--secure",)], ids=["plain", "secure"])
-def test_script_that_sends_no_scores_ends_the_trial(desk, options):
+def test_script_that_sends_no_scores_still_gives_the_model(desk, options):
     job = ("--sites", "3", "--rounds", "1", "--evaluation", "--script", "python script.py")
-    output = desk.simulate(MODEL, *job, *options, status=3)
+    output = desk.simulate(MODEL, *job, *options)
     assert "has exited without scoring the latest model" in output
+    assert (desk.folder / "trial/model.safetensors").is_file()
     assert ("share_metrics=True" in output) == bool(options)
 
 

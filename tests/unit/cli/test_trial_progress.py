@@ -1,6 +1,5 @@
 """What a trial concludes and prints from the state of its series."""
 
-import time
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +8,6 @@ from gradsharding._coordinator.rounds.participation import ABSENT, Participation
 from gradsharding._tools.reports.report import RoundSummary, SecureSummary, SeriesReport
 from gradsharding._tools.trials import stalls
 from gradsharding._tools.trials.folder import TrialFolder
-from gradsharding._tools.trials.job import NO_DEADLINE
 from gradsharding._tools.trials.sites.as_processes import ProcessSites
 from gradsharding._tools.watching.watcher import Snapshot
 from gradsharding.cli.live import showing_series
@@ -87,25 +85,10 @@ def test_secure_round_is_blocked_only_if_too_few_sites_remain(phase, awaited, th
     assert stalls.blocking_site(snapshot) == blocking
 
 
-@pytest.mark.parametrize(
-    ("rounds", "seconds_left", "warns"),
-    [
-        (1, NO_DEADLINE - 600, True),
-        (2, NO_DEADLINE - 600, False),
-        (1, NO_DEADLINE, False),
-        (1, 60, False),
-    ],
-)
-def test_only_a_long_first_round_without_a_deadline_is_suspicious(rounds, seconds_left, warns):
-    report = report_of(*[RoundSummary(number + 1, "Open", "") for number in range(rounds)])
-    pointer = SimpleNamespace(deadline=time.time() + seconds_left)
-    assert stalls.may_await_deadline(Snapshot(report, pointer, False)) == warns
-
-
 def test_sites_start_only_after_the_runner_has_replaced_an_old_deadline():
     started = []
     runner = SimpleNamespace(has_opened_round=False, has_ended=False)
-    sites = ProcessSites(None, runner, started.append, {"north": "its launch"}, ())
+    sites = ProcessSites(None, runner, started.append, {"north": "its launch"}, (), None)
     snapshot = Snapshot(report_of(), SimpleNamespace(has_ended=False, deadline=1), False)
 
     sites.follow(snapshot)

@@ -11,7 +11,6 @@ from gradsharding.errors.reason import Reason
 from gradsharding.errors.reason.rejection_code import RejectionCode, rejection_code
 
 _MAX_FAILED_ROUNDS = 3
-_LONG_ROUND_SECONDS = 120
 
 
 def describe_failed_rounds(report: SeriesReport, since: int, has_ended: bool) -> str | None:
@@ -80,17 +79,3 @@ def waits_for_all(snapshot: Snapshot) -> bool:
     """Recognize ``NO_DEADLINE`` by the pointer, because an edit of the file may not apply yet."""
     deadline = None if snapshot.pointer is None else snapshot.pointer.deadline
     return deadline is not None and deadline - time.time() > NO_DEADLINE / 2
-
-
-def may_await_deadline(snapshot: Snapshot) -> bool:
-    """Whether scripts may be training until a deadline that the trial does not have.
-
-    Nothing tells that from a long round, so it is only worth a warning.
-    """
-    current = snapshot.report.latest
-    is_later = len(snapshot.report.rounds) > 1
-    deadline = None if snapshot.pointer is None else snapshot.pointer.deadline
-    if is_later or current.secure is not None or deadline is None or not waits_for_all(snapshot):
-        return False
-    opened = deadline - NO_DEADLINE
-    return time.time() - opened > _LONG_ROUND_SECONDS

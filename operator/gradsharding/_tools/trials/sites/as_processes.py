@@ -5,6 +5,8 @@ from contextlib import contextmanager
 from threading import Event
 
 from gradsharding._coordinator.rounds.participation import ABSENT
+from gradsharding._shared.documents.evaluation import Evaluation, ModelId, evaluation_key
+from gradsharding._shared.store import Bucket
 from gradsharding._site.joining.command.process import describe_status
 from gradsharding._tools.running.series_loop import ServeSites
 from gradsharding._tools.session.resources import read_series
@@ -16,14 +18,10 @@ from gradsharding._tools.trials.processes import Launch, LoggedProcess, Start, s
 from gradsharding._tools.trials.runner import Runner
 from gradsharding._tools.trials.sites.launch import site_launch
 from gradsharding._tools.watching.watcher import Snapshot
-from gradsharding.api.pointer import SeriesState
+from gradsharding.api.pointer import Pointer, SeriesState
 from gradsharding.api.series import SeriesSpec
 from gradsharding.errors import ResourceError
 
-_NO_DEADLINE_WARNING = (
-    "the first round is still open. Without --deadline, should_stop() never ends a round. If your "
-    "script relies on it, limit its steps, or start another trial with --deadline"
-)
 _SECURE_SCORES_ADVICE = ". With --secure, a script sends scores only with share_metrics=True"
 
 
@@ -42,17 +40,18 @@ class ProcessSites:
         start: Start,
         launches: Mapping[str, Launch],
         discards: Collection[int],
+        bucket: Bucket,
     ) -> None:
         self._folder = folder
         self._runner = runner
         self._start = start
         self._launches = launches
         self._discards = discards
+        self._bucket = bucket
         self._sites: dict[str, LoggedProcess] = {}
         self._statuses: dict[str, int | None] = {}
         self._blocking: tuple[int, str | None] | None = None
         """The round of the last snapshot, and the site that blocked it."""
-        self._may_await_deadline = False
 
     def poll(self) -> bool:
         """Note the exit statuses, and return whether all sites have run."""
@@ -66,7 +65,6 @@ class ProcessSites:
                 self._check_site(name, status, snapshot)
             self._check_endless_round(snapshot)
             self._check_endless_evaluation(snapshot)
-            self._may_await_deadline = stalls.may_await_deadline(snapshot)
             return
         is_current = self._runner.has_opened_round or self._runner.has_ended
         if is_current or not misleads_sites(snapshot, self._discards):
@@ -77,9 +75,7 @@ class ProcessSites:
         return event.wait(seconds)
 
     def new_warnings(self) -> Iterator[tuple[str, str]]:
-        """Yield the new warnings in the sites' logs, and one about a round that may never end."""
-        if self._may_await_deadline:
-            yield "the sites", _NO_DEADLINE_WARNING
+        """Yield the new warnings in the sites' logs."""
         for name, site in self._sites.items():
             for warning in site.log.new_warnings():
                 yield name, warning
@@ -126,10 +122,22 @@ class ProcessSites:
                 continue  # A site may skip this model, and the newer one has no record yet.
             for name in evaluation.missing:
                 if self._statuses.get(name) == 0 and self._is_member(name):
-                    what = f"{name} has exited without scoring the latest model"
-                    if pointer.roster is not None:
-                        what += _SECURE_SCORES_ADVICE
-                    raise self.failure(name, what)
+                    self._go_on_without_scores(name, pointer)
+
+    def _go_on_without_scores(self, name: str, pointer: Pointer) -> None:
+        """Abstain for a site that has exited, because the series would wait for it forever."""
+        what = "exited without scoring the latest model"
+        if pointer.roster is not None:
+            what += _SECURE_SCORES_ADVICE
+        if pointer.only_scores:  # there is no other result to save
+            raise self.failure(name, f"{name} has {what}")
+        if pointer.model is None or pointer.evaluation is None:
+            return
+        abstention = Evaluation(ModelId(pointer.model.key, pointer.model.etag), {}, None)
+        key = evaluation_key(pointer.evaluation, name)
+        if self._bucket.stat(key) is None:  # the snapshot may be older than the site's scores
+            self._bucket.put(key, abstention.to_json())
+            self._sites[name].log.write(f"\nwarning: this site has {what}")
 
     def _is_member(self, name: str) -> bool:
         """Read the file, because the runner may have applied a removal before the watcher."""
@@ -147,6 +155,7 @@ def process_sites(
     series: SeriesSpec,
     invite: Callable[[str], None],
     runner: Runner,
+    bucket: Bucket,
 ) -> Iterator[ProcessSites]:
     """Invite the sites. None of their processes outlives the block."""
     fingerprint = None if series.roster is None else series.roster.fingerprint
@@ -156,7 +165,7 @@ def process_sites(
         folder.site(member.name).evaluator_failure.unlink(missing_ok=True)
         launches[member.name] = site_launch(job, folder, member.name, fingerprint)
     with supervising() as start:
-        yield ProcessSites(folder, runner, start, launches, series.discarded_rounds)
+        yield ProcessSites(folder, runner, start, launches, series.discarded_rounds, bucket)
 
 
 def misleads_sites(snapshot: Snapshot, discards: Collection[int]) -> bool:
