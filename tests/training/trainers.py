@@ -4,7 +4,16 @@ import json
 
 import huggingface_hub.constants
 import torch
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
+from transformers import (
+    BertConfig,
+    BertModel,
+    BertTokenizerFast,
+    GPT2Config,
+    GPT2LMHeadModel,
+    Trainer,
+    TrainerCallback,
+    TrainingArguments,
+)
 
 # Otherwise TRL reports each trainer that a test creates to Hugging Face.
 huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY = True
@@ -36,6 +45,22 @@ def tiny_gpt2(seed=0):
         eos_token_id=0,
     )
     return GPT2LMHeadModel(config)
+
+
+def save_tiny_bert(folder):
+    """Save a random encoder, with a tokenizer for the words ``w0``, ``w1`` and so on."""
+    torch.manual_seed(0)
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *(f"w{n}" for n in range(VOCABULARY))]
+    config = BertConfig(
+        vocab_size=len(words),
+        hidden_size=8,
+        intermediate_size=8,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+    )
+    BertModel(config).save_pretrained(folder)
+    (folder / "vocab.txt").write_text("\n".join(words))
+    BertTokenizerFast.from_pretrained(folder).save_pretrained(folder)
 
 
 def texts(count=12, seed=0):

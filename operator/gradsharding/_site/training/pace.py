@@ -10,6 +10,10 @@ from gradsharding._shared.store.clock import monotonic_for
 OVERLAP_SHARE = 0.4
 """The steps before a merge follow an outdated model. A whole round of them can ruin the accuracy."""
 
+_LONG_ROUND_SECONDS = 120
+_DISTANT_SECONDS = 7 * 24 * 3600
+"""A trial without ``--deadline`` has one that is further away than this."""
+
 
 def validate_overlap_share(share: object) -> None:
     """Raise ValueError unless this is a share of a round."""
@@ -32,6 +36,7 @@ class Pace:
         self._step_seconds = deque([0.0], maxlen=2)
         self._steps = 0
         self._previous_steps = 0
+        self._round_start = self._monotonic()
 
     @property
     def sees_steps(self) -> bool:
@@ -43,6 +48,7 @@ class Pace:
         self._previous_steps = self._steps
         self._steps = 0
         self._last_step = None
+        self._round_start = self._monotonic()
 
     def record_step(self) -> None:
         """Record that a step has just ended."""
@@ -57,6 +63,11 @@ class Pace:
         if not self._previous_steps:
             return False
         return (self._steps + 1) / self._previous_steps > share
+
+    def seems_endless(self, deadline: float | None) -> bool:
+        """Check whether the round has been trained for long, and no deadline will end it."""
+        is_long = self._monotonic() - self._round_start > _LONG_ROUND_SECONDS
+        return is_long and (deadline is None or deadline - self._clock() > _DISTANT_SECONDS)
 
     def would_miss(self, deadline: float | None) -> bool:
         """Check whether the update would be late after one more step."""

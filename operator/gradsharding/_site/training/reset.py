@@ -32,7 +32,7 @@ from gradsharding._site.training.carried.optimizers import (
     has_non_finite_state,
 )
 from gradsharding._site.training.carried.tensor_memory import count_non_finite, has_nan
-from gradsharding._site.training.setups import MASTER_WEIGHTS, steps_copies
+from gradsharding._site.training.setups import MASTER_WEIGHTS, count_outside, steps_copies
 from gradsharding.formats.header import listed
 
 if TYPE_CHECKING:
@@ -177,6 +177,13 @@ class CarriedState:
         """Report what was wrong before the first load, and therefore cannot be repaired."""
         if steps_copies(self._model, self._optimizer):
             self._tell_once("copies", MASTER_WEIGHTS)
+        elif count := count_outside(self._model, self._optimizer):
+            self._tell_once(
+                "outside",
+                "the optimizer trains tensors outside the model, such as a loss's classifier, and "
+                f"these stay at this site ({count} in all): to share them, make them part of the "
+                "model, also in the series' initial one",
+            )
         ruined = [name for name, tensor in local.items() if _is_ruined(name, tensor)]
         if self._ranks.on_any(bool(ruined)):
             self._tell_once(

@@ -78,6 +78,10 @@ _STARTED_PER_ROUND = (
     "--exec starts this script for one round, but Site and federate follow the whole series "
     "themselves: run the script directly, with GRADSHARDING_INVITATION set, or with simulate --script"
 )
+_NO_DEADLINE = (
+    "the first round is still open. Without --deadline, should_stop() never ends a round. If your "
+    "script relies on it, limit its steps, or start another trial with --deadline"
+)
 _MERGES_LATE = (
     "with overlap=True, this loop merges each global model only at the end of the next round, "
     "which can ruin the accuracy: take several steps per round and call round.should_stop() after "
@@ -172,6 +176,8 @@ class Site:
         """Set by ``federate``. If it is true on rank 0, a wait raises ``Interrupted``."""
         self._on_first_model: Callable[[Offer], None] | None = None
         """Set by ``federate``. It is called once the first global model is loaded."""
+        self._may_await_deadline = bool(os.environ.get("GRADSHARDING_TRIAL"))
+        """Whether a trial's first round may last forever. ``federate`` counts its steps instead."""
         self._entry: OpenSite | None = None
         self._exchange: Exchange | None = None
         self._federation: Federation | None = None
@@ -188,6 +194,8 @@ class Site:
         """With overlap, whether a snapshot is waiting for its global model."""
         self._has_gone_back = False
         """With overlap, whether the last global model has voided the training, and is not loaded."""
+        self._is_previewed = False
+        """Whether the first global model has arrived, and is not loaded yet."""
         self._has_finished = False
         self._is_closed = False
         self._ranks = join_ranks()
@@ -369,6 +377,7 @@ class Site:
             if self._is_exchanging:
                 self._merge()
             self._round = None
+            self._may_await_deadline = False
             offer = self._offer
             assert offer is not None
             if offer.is_final:
@@ -429,6 +438,13 @@ class Site:
             self._start(partial(Participant.evaluate, metrics=scores, num_examples=num_examples))
             self._await_result("submit_evaluation")
 
+    def _preview(self) -> Offer:
+        """Wait for the first global model without loading it, for a trainer that plans ahead."""
+        with self._ending_on_error():
+            offer = self._fetch_model()
+        self._is_previewed = True
+        return offer
+
     def _next_round(self) -> Round | None:
         """Prepare the model for the next round. Returns None once it is the final model."""
         offer = self._offer
@@ -441,7 +457,7 @@ class Site:
             offer = self._receive()
             if is_submitted:
                 return self._enter(offer)
-        if offer is not None and (offer.is_final or self._has_gone_back):
+        if offer is not None and (offer.is_final or self._has_gone_back or self._is_previewed):
             return self._enter(offer)
         if offer is not None and not is_submitted:
             self._tell(f"nothing was submitted for round {offer.round}, so this site sits it out")
@@ -462,6 +478,7 @@ class Site:
     def _enter(self, offer: Offer) -> Round | None:
         """Load a global model outright, and return its round unless it is the final one."""
         self._has_gone_back = False
+        self._is_previewed = False
         self._carried.before_load(offer)
         shared_before = self._weights.shared
         self._load(offer)
@@ -498,6 +515,7 @@ class Site:
         """On rank 0, decide what all ranks do after a step."""
         assert self._exchange is not None
         self._pace.record_step()
+        self._warn_of_endless_round()
         is_idle = self._exchange.wait(0)
         if self._is_exchanging:
             must_wait = self._pace.would_exceed(self._overlap_share)
@@ -523,6 +541,14 @@ class Site:
             self._weights.load(offer, merges=True)
             self._carried.after_load(offer, self._weights.shared, is_secure=self.is_secure)
             log.info("merged the global model of round %d", offer.round)
+
+    def _warn_of_endless_round(self) -> None:
+        """Nothing tells a loop that waits for a deadline from a long round, so this only warns."""
+        assert self._offer is not None
+        is_suspect = self._may_await_deadline and not self.is_secure
+        if is_suspect and self._pace.seems_endless(self._offer.deadline):
+            self._may_await_deadline = False
+            self._tell(_NO_DEADLINE)
 
     def _warn_of_late_merge(self) -> None:
         if self._warns_of_late_merge and self._started_early and not self._pace.sees_steps:

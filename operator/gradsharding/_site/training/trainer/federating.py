@@ -1,6 +1,6 @@
-"""Join a series with Hugging Face's Trainer: validate the arguments, and attach the callback.
+"""Join a series with a Trainer: validate the arguments, and attach the callback.
 
-This module does not import transformers, so that a program that uses only ``Site`` does not need it.
+This module imports neither transformers nor Lightning, so a program needs only the one that it uses.
 """
 
 from __future__ import annotations
@@ -14,8 +14,11 @@ from gradsharding._shared.documents.site_failure import recording_usage_errors
 from gradsharding._site.training.pace import OVERLAP_SHARE, validate_overlap_share
 from gradsharding._site.training.setups import DEEPSPEED, FSDP1, check_optimizer
 from gradsharding._site.training.site import Site
+from gradsharding._site.training.trainer.driver import checked_count
+from gradsharding._site.training.trainer.lightning import setups as lightning
+from gradsharding._site.training.trainer.lightning.callback import callback_class
+from gradsharding._site.training.trainer.lightning.patching import LocalFunction
 from gradsharding.errors import SettingsError
-from gradsharding.formats.metadata.num_examples import written
 
 if TYPE_CHECKING:
     import os
@@ -32,7 +35,7 @@ _MARK = "_is_federated_by_gradsharding"
 
 
 def federate(
-    trainer: Trainer,
+    trainer: Any,
     urls: UrlSet | Invitation | str | os.PathLike[str] | None = None,
     *,
     steps: int,
@@ -51,17 +54,18 @@ def federate(
     allow_origins: Iterable[str] = (),
     clock: Callable[[], float] = time.time,
 ) -> None:
-    """Make ``trainer.train()`` take part in a series.
+    """Make Hugging Face's ``trainer.train()`` or Lightning's ``trainer.fit()`` take part in a series.
 
         federate(trainer, steps=200)  # GRADSHARDING_INVITATION names the invitation
         trainer.train()  # ends with the series; the model is then the final global model
 
-    Every rank calls it. Nothing is read or sent before ``train``, which opens a ``Site``, raises its
+    Every rank calls it. Nothing is read or sent before that call, which opens a ``Site``, raises its
     errors, and closes it. Without ``max_steps``, the Trainer lasts as long as the series. If it
-    stops sooner, the site warns and leaves. Without a training set, it only scores the models.
+    stops sooner, the site warns and leaves. Without a training set, Hugging Face's only scores.
 
     Args:
-        trainer: A ``transformers.Trainer``, or a subclass such as TRL's ``SFTTrainer``.
+        trainer: A ``transformers.Trainer``, a subclass such as TRL's or sentence-transformers', or
+            a Trainer of ``lightning`` or ``pytorch_lightning``.
         urls: An invitation or URL file. This, ``overlap`` and all later arguments are ``Site``'s.
         steps: The optimizer steps of a round. Except in a secure series, a round has fewer if its
             deadline requires that.
@@ -76,18 +80,29 @@ def federate(
             not a string.
         ValueError: ``steps`` is not positive, ``overlap_share`` is out of range, or the trainer is
             already federated.
-        SettingsError: The trainer uses DeepSpeed, FSDP1 or a schedule-free optimizer, or the
-            training set has no length and ``num_examples`` is not given.
+        SettingsError: The trainer uses DeepSpeed, FSDP1, a schedule-free optimizer, a strategy that
+            spawns, or a callback that averages or tunes, or the training set has no length and
+            ``num_examples`` is not given.
         UpdateError: ``num_examples`` is invalid.
     """
+    is_lightning = lightning.package_of(trainer) is not None
     with recording_usage_errors():
-        _validate_trainer(trainer)
+        if is_lightning:
+            lightning.check_strategy(trainer)
+            lightning.check_callbacks(trainer)
+        else:
+            _validate_trainer(trainer)
+        if hasattr(trainer, _MARK):
+            raise ValueError(
+                "this trainer is already federated: call federate once for each trainer"
+            )
         _validate_steps(steps)
         _validate_lr_setting(lr_setting)
         validate_overlap_share(overlap_share)
-        num_examples = _count_examples(trainer, num_examples)
-
-    from gradsharding._site.training.trainer.callback import SeriesCallback
+        if not is_lightning:
+            num_examples = _count_examples(trainer, num_examples)
+        elif num_examples is not None:  # otherwise ``fit`` counts them, once it has the loader
+            checked_count(num_examples)
 
     make_site = functools.partial(
         Site,
@@ -104,18 +119,26 @@ def federate(
         allow_origins=allow_origins,
         clock=clock,
     )
-    train = trainer.train
+    method = "fit" if is_lightning else "train"
+    train = getattr(trainer, method)
 
-    # A callback alone is not enough: it gets no event when training raises.
+    # A callback alone is not enough: it has to be new for each call, and to close the site.
     @functools.wraps(train)
     def train_in_series(*args: Any, **kwargs: Any) -> Any:
+        call = functools.partial(train, *args, **kwargs)
+        if is_lightning:
+            kind = callback_class(trainer)
+            return kind(trainer, make_site, steps, num_examples, on_round, lr_setting).run(call)
+
+        from gradsharding._site.training.trainer.callback import SeriesCallback
+
         ignored_keys = kwargs.get("ignore_keys_for_eval")
         callback = SeriesCallback(
             trainer, make_site, steps, num_examples, ignored_keys, on_round, lr_setting
         )
-        return callback.run(functools.partial(train, *args, **kwargs))
+        return callback.run(call)
 
-    trainer.train = train_in_series
+    setattr(trainer, method, LocalFunction(train_in_series) if is_lightning else train_in_series)
     setattr(trainer, _MARK, True)
 
 
@@ -126,13 +149,7 @@ def _count_examples(trainer: Trainer, num_examples: int | None) -> int | None:
         return None
     if num_examples is None:
         num_examples = size_of(trainer.train_dataset)
-    if num_examples is None:
-        raise SettingsError(
-            "the training set has no length, so the weight of this site's updates is unknown: "
-            "pass num_examples to federate"
-        )
-    written(num_examples)  # fail now, and not after a round of training
-    return num_examples
+    return checked_count(num_examples)
 
 
 def _validate_steps(steps: object) -> None:
@@ -152,11 +169,9 @@ def _validate_lr_setting(name: object) -> None:
 def _validate_trainer(trainer: Trainer) -> None:
     if not hasattr(trainer, "callback_handler"):
         raise TypeError(
-            f"federate takes a transformers.Trainer, not {type(trainer).__name__}: "
+            f"federate takes a transformers.Trainer or Lightning's, not {type(trainer).__name__}: "
             "use Site for any other training loop"
         )
-    if hasattr(trainer, _MARK):
-        raise ValueError("this trainer is already federated: call federate once for each trainer")
     # The Trainer wraps the model only in ``train``, so the model does not show these yet.
     if trainer.is_deepspeed_enabled:
         raise SettingsError(DEEPSPEED)

@@ -26,8 +26,9 @@ class LearningRateFollower:
         # Other schedules, and subclasses such as Adafactor's, may ignore their base rates.
         if type(schedule) is not LambdaLR:
             raise SettingsError(
-                f"lr_setting needs a LambdaLR schedule, not {type(schedule).__name__}: use an "
-                "lr_scheduler_type such as linear, cosine or constant, or set the rate in on_round"
+                f"lr_setting needs a LambdaLR schedule, not {type(schedule).__name__}: use one, "
+                "as Hugging Face's lr_scheduler_type linear, cosine and constant do, or set the "
+                "rate in on_round"
             )
         self._schedule: Any = schedule
         self._own_rates = [float(group["initial_lr"]) for group in schedule.optimizer.param_groups]
@@ -74,10 +75,15 @@ def apply_schedule(schedule: Any) -> None:
         for base, factor in zip(schedule.base_lrs, schedule.lr_lambdas, strict=True)
     ]
     for group, current in zip(schedule.optimizer.param_groups, schedule._last_lr, strict=True):
-        if isinstance(group["lr"], torch.Tensor):
-            group["lr"].fill_(current)  # a compiled step keeps reading the same tensor
-        else:
-            group["lr"] = current
+        set_rate(group, current)
+
+
+def set_rate(group: dict[str, Any], rate: float) -> None:
+    """Set the learning rate of a parameter group."""
+    if isinstance(group["lr"], torch.Tensor):
+        group["lr"].fill_(rate)  # a compiled step keeps reading the same tensor
+    else:
+        group["lr"] = rate
 
 
 def _positive_number(value: object) -> float | None:

@@ -1,0 +1,255 @@
+"""Drive a ``Site`` from the hooks of Lightning's Trainer.
+
+The site opens before the optimizers exist, because their schedules need the series' length. A round
+ends after the hooks of its last batch, but before the Trainer validates and saves, so a checkpoint
+of that step holds the next global model.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from gradsharding._shared.documents.site_failure import recording_usage_errors
+from gradsharding._site.training.exchange import Interrupted
+from gradsharding._site.training.setups import check_optimizer
+from gradsharding._site.training.trainer.driver import (
+    ALREADY_FINISHED,
+    RoundDriver,
+    checked_count,
+    refuse_in_secure_series,
+)
+from gradsharding._site.training.trainer.learning_rate import LearningRateFollower
+from gradsharding._site.training.trainer.lightning.limits import Limits
+from gradsharding._site.training.trainer.lightning.patching import LocalFunction
+from gradsharding._site.training.trainer.lightning.scoring import mean_over_ranks, validate
+from gradsharding._site.training.trainer.lightning.setups import (
+    check_callbacks,
+    package_of,
+    size_of,
+)
+from gradsharding.errors import SettingsError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from gradsharding._site.training.current_round import Round
+
+_BATCH_END = "on_train_batch_end"
+
+
+class _Optimizers:
+    """All of a module's optimizers, which a ``Site`` takes for one with others inside it."""
+
+    def __init__(self) -> None:
+        self.optimizers: list[Any] = []
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+
+
+def callback_class(trainer: Any) -> type[LightningCallback]:
+    """Derive the callback from the trainer's own package, since Lightning rejects a mix."""
+    return type("SeriesCallback", (LightningCallback, package_of(trainer).Callback), {})
+
+
+class LightningCallback(RoundDriver):
+    """Takes part in a series during one call of ``Trainer.fit``."""
+
+    _limits: Limits
+    _optimizers: _Optimizers
+    _series_steps = 0
+    """The steps that the series had left when the site opened."""
+    _global_step = 0
+    """The Trainer's count before the current batch."""
+    _has_stepped = False
+    _moves_batch_end = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Give a DataLoader's worker an empty callback, since a site has threads and locks."""
+        return package_of(self._trainer).Callback, ()
+
+    def run(self, fit: Callable[[], Any]) -> Any:
+        """Call the Trainer's own ``fit`` with this callback attached, and close the site."""
+        trainer = self._trainer
+        self._limits = Limits(trainer)
+        self._optimizers = _Optimizers()
+        trainer.callbacks.append(self)
+        try:
+            with self._open_site, self._limits.following():
+                return fit()
+        finally:
+            trainer.callbacks = [each for each in trainer.callbacks if each is not self]
+
+    def setup(self, trainer: Any, module: Any, **_: Any) -> None:
+        """Open the site, and plan. By now the ranks are connected, and all callbacks are known."""
+        with recording_usage_errors():
+            check_callbacks(trainer)
+        others = [each for each in trainer.callbacks if each is not self]
+        savers = trainer.checkpoint_callbacks
+        trainer.callbacks = [*(each for each in others if each not in savers), self, *savers]
+        site = self._open(module, self._optimizers, self._limits)
+        if site.is_secure:
+            has_scaler = getattr(trainer.precision_plugin, "scaler", None) is not None
+            refuse_in_secure_series(
+                {
+                    'precision="16-mixed" (use "bf16-mixed")': has_scaler,
+                    "a checkpoint callback (set enable_checkpointing=False)": bool(savers),
+                }
+            )
+        offer = site._preview()
+        self._series_steps = max(1, self._steps_left(offer.round, offer.rounds))
+        # Some strategies read their checkpoint, and so its plan, only after they have the schedules.
+        is_resuming = trainer.ckpt_path is not None
+        self._limits.plan(offer.rounds * self._steps if is_resuming else self._series_steps)
+
+    def on_load_checkpoint(self, _trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
+        """Continue the checkpoint's plan."""
+        self._limits.restore(checkpoint, self._series_steps)
+
+    def on_save_checkpoint(self, _trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
+        """Add the plan to a checkpoint."""
+        self._limits.save(checkpoint)
+
+    def on_train_start(self, trainer: Any, module: Any) -> None:
+        """Load the first global model, over the weights of any checkpoint."""
+        self._optimizers.optimizers = list(trainer.optimizers)
+        with recording_usage_errors():
+            check_optimizer(self._optimizers)
+            if self._num_examples is None:
+                loaders = trainer.fit_loop._combined_loader.flattened
+                self._num_examples = checked_count(size_of(loaders))
+            if self._lr_setting is not None:
+                self._learning_rate = self._follow_rate(self._lr_setting)
+        self._moves_batch_end = _BATCH_END not in vars(module)  # the user's own patch must stay
+        if self._moves_batch_end:
+            self._open_site.callback(vars(module).pop, _BATCH_END, None)
+        self._global_step = trainer.global_step
+        # ``global_step`` misses the optimizers of ``self.optimizers(use_pl_optimizer=False)``.
+        for optimizer in trainer.optimizers:
+            if isinstance(optimizer, torch.optim.Optimizer):
+                self._open_site.enter_context(optimizer.register_step_post_hook(self._record_step))
+        # Lightning's handler only sets this flag, which it reads between batches.
+        self._site._should_interrupt = lambda: trainer.received_sigterm
+        with self._leaving_if_interrupted():
+            self._load_next_model()
+        if self._round is not None:
+            self._report_late_start(self._round, trainer.global_step, "pass ckpt_path to fit")
+            return
+        self._limits.stop()
+        if self._site._offer is not None and not self._site._offer.only_scores:
+            self._warn(ALREADY_FINISHED)
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        """Prepare to hold the learning rate."""
+        limits = self._limits
+        limits.before_batch()
+        if limits.follows_series and limits.schedulers and limits.steps >= limits.planned_steps:
+            self._warn_once(
+                f"the series has outgrown the {limits.planned_steps} steps for which the learning "
+                "rate schedule was planned, so this site holds the last rate"
+            )
+
+    def on_train_batch_end(self, _trainer: Any, module: Any, outputs: Any, *batch: Any) -> None:
+        """Count a batch that has stepped any optimizer, and end the round if that is due."""
+        assert self._round is not None
+        loss = outputs.get("loss") if isinstance(outputs, dict) else None
+        if isinstance(loss, torch.Tensor):
+            self._loss.add(loss.mean())
+        self._finish_batch_of(module, outputs, *batch)
+        self._limits.after_batch()
+        if not self._pop_step():
+            return
+        self._steps_taken += 1
+        self._limits.steps += 1
+        with self._leaving_if_interrupted():
+            if self._round.should_stop() or self._steps_taken == self._steps:
+                self._submit_update()
+                self._load_next_model()
+        if self._round is None:
+            self._limits.stop()
+        else:
+            self._limits.allow_step()
+
+    def on_train_epoch_end(self, *_: Any) -> None:
+        """Go on, if the series does."""
+        if self._round is not None:
+            self._limits.allow_epoch()
+
+    def on_train_end(self, *_: Any) -> None:
+        """Handle a stop within a round, such as by ``max_steps`` or early stopping."""
+        if self._round is None or not self._steps_taken:
+            return
+        with self._leaving_if_interrupted():
+            self._submit_update()
+            if self._round.number == self._round.rounds:
+                self._load_next_model()
+
+    def _finish_batch_of(self, module: Any, *arguments: Any) -> None:
+        """Run the module's hook now. Lightning would run it later, on the next global model."""
+        if self._moves_batch_end:
+            module.on_train_batch_end(*arguments)
+            # This takes the place of Lightning's own call, and removes itself.
+            vars(module)[_BATCH_END] = LocalFunction(lambda *_: vars(module).pop(_BATCH_END))
+
+    def _pop_step(self) -> bool:
+        """Return whether any optimizer has stepped since the last call."""
+        has_stepped = self._has_stepped or self._trainer.global_step != self._global_step
+        self._has_stepped = False
+        self._global_step = self._trainer.global_step
+        return has_stepped
+
+    def _record_step(self, *_: Any) -> None:
+        self._has_stepped = True
+
+    @contextmanager
+    def _leaving_if_interrupted(self) -> Iterator[None]:
+        """Complete any upload, and then end as Lightning does after SIGTERM."""
+        try:
+            yield
+        except Interrupted:
+            self._site.close()
+            raise package_of(self._trainer).utilities.exceptions.SIGTERMException from None
+
+    def _follow_rate(self, setting: str) -> LearningRateFollower:
+        schedulers = self._limits.schedulers
+        if len(schedulers) != 1:
+            raise SettingsError(
+                f"lr_setting needs one LambdaLR schedule, but the module has {len(schedulers)}: "
+                "return one from configure_optimizers, or set the rate in on_round"
+            )
+        return LearningRateFollower(schedulers[0], setting, self._warn)
+
+    def _is_first_rank(self) -> bool:
+        return bool(self._trainer.is_global_zero)
+
+    def _check_step_limit(self, current: Round) -> None:
+        trainer = self._trainer
+        needed = trainer.global_step + self._steps_left(current.number, current.rounds)
+        if not self._limits.follows_series and needed > trainer.max_steps:
+            self._warn_once(
+                f"the Trainer stops at step {trainer.max_steps}, before the series ends: remove "
+                "max_steps, or this site will stop training early"
+            )
+
+    def _training_metrics(self) -> dict[str, float]:
+        metrics = {}
+        if self._loss.batches:  # with manual optimization, a step need not return its loss
+            # Lightning has divided each loss by the number of accumulated batches.
+            steps = self._loss.batches / self._trainer.accumulate_grad_batches
+            metrics["loss"] = self._loss.mean(steps).item()
+        return mean_over_ranks(self._trainer, metrics)
+
+    def _submit_evaluation(self) -> None:
+        if not self._trainer.enable_validation:
+            self._warn_once(
+                "the series asks for evaluations, but the Trainer does not validate: give the "
+                "module a validation_step that logs its metrics, and pass a validation loader"
+            )
+            return
+        scores, num_examples = validate(self._trainer)
+        # No step has been taken yet, so only the user's own on_round can have changed the model.
+        self._site.submit_evaluation(scores, num_examples, adapted=True)
