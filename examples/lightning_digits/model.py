@@ -26,11 +26,10 @@ class Classifier(LightningModule):
         self.log("loss", loss)
         return loss
 
-    @torch.no_grad()
-    def evaluate(self) -> dict[str, float]:
-        logits = self.layers(images[held_out].to(self.device))
-        correct = logits.argmax(dim=1).cpu() == labels[held_out]
-        return {"accuracy": correct.float().mean().item()}
+    def validation_step(self, batch: list[torch.Tensor]) -> None:
+        inputs, targets = batch
+        is_correct = self.layers(inputs).argmax(dim=1) == targets
+        self.log("accuracy", is_correct.float().mean())
 
 
 if __name__ == "__main__":

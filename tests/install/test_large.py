@@ -77,6 +77,21 @@ def test_trainer_guide_trains(install, series, recipe, saving, training):
     assert any((tensor != initial[name]).any() for name, tensor in load_file(final).items())
 
 
+def test_lightning_guide_trains(install, series):
+    site = install(*RECIPES["lightning"])
+    site.python(trainer_block("save_model(nn."))
+    with series("initial.safetensors"):
+        site.python(f"{trainer_block('trainer.fit(')}assert trainer.global_step")
+
+
+def test_encoder_guide_saves_the_classifier(install):
+    site = install(*RECIPES["sentence encoder"])
+    saving = block(TRAINER, "load_aggregate").partition("\nload_aggregate")[0]
+    with callers_proxy():
+        site.python(block(TRAINER, "SoftmaxLoss") + saving)
+    assert "0.classifier.weight" in load_file("initial.safetensors")
+
+
 @pytest.mark.parametrize("name", ["flower_digits", "lightning_digits", "lora_finetuning"])
 def test_example_finishes_a_round(install, name):
     shutil.copytree(ROOT / "examples" / name, ".", dirs_exist_ok=True)

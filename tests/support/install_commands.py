@@ -35,7 +35,9 @@ RECIPES = {
     "readme": commands_of("README.md"),
     "site": commands_of("docs/guides/site.md"),
     "site image": commands_of("docs/guides/site-chart.md"),
-    # The last command is only for the section on LoRA. TRL's dependencies would hide missing ones.
-    "trainer": _TRAINER[:-1],
-    "trl": _TRAINER,
+    # Later commands are for one section each. Their dependencies would hide missing ones.
+    "trainer": _TRAINER[:2],
+    "trl": _TRAINER[:3],
+    "sentence encoder": _TRAINER[:1] + _TRAINER[3:4],
+    "lightning": _TRAINER[:1] + _TRAINER[4:],
 }

@@ -1,7 +1,8 @@
-"""Run the Lightning recipe: its callback in this process, and its README as a user would."""
+"""Run the Lightning example as a user would, and a user's copy of its earlier callback."""
 
 import runpy
 from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ pytestmark = [
 ]
 
 EXAMPLE = ROOT / "examples/lightning_digits"
+CALLBACK = Path(__file__).with_name("released_lightning_callback.py")
 ROUNDS = 2
 STEPS = 40
 
@@ -26,7 +28,15 @@ def task():
     """The variables of the example's ``model.py``."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
-        yield runpy.run_path(str(EXAMPLE / "model.py"))
+        task = runpy.run_path(str(EXAMPLE / "model.py"))
+
+        @torch.no_grad()
+        def evaluate(model):  # the earlier callback calls this
+            guesses = model.layers(task["images"][task["held_out"]]).argmax(dim=1)
+            return {"accuracy": (guesses == task["labels"][task["held_out"]]).float().mean().item()}
+
+        task["Classifier"].evaluate = evaluate
+        yield task
 
 
 @pytest.fixture
@@ -42,7 +52,7 @@ def fit(model, images, labels):
     """Train with the callback, and return the number of optimizer steps."""
     from lightning import Trainer
 
-    callback = runpy.run_path(str(EXAMPLE / "callback.py"))["Federate"](STEPS)
+    callback = runpy.run_path(str(CALLBACK))["Federate"](STEPS)
     trainer = Trainer(
         callbacks=[callback],
         max_epochs=-1,
@@ -57,7 +67,7 @@ def fit(model, images, labels):
     return trainer.global_step
 
 
-def test_callback_trains_until_the_series_ends(task, series):
+def test_copied_callback_trains_until_the_series_ends(task, series):
     images = task["images"][~task["held_out"]]
     labels = task["labels"][~task["held_out"]]
     assert fit(task["Classifier"](), images, labels) == ROUNDS * STEPS

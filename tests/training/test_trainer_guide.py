@@ -1,5 +1,6 @@
 """Run the code of the guide to ``federate``, with a tiny model and two rounds of two steps."""
 
+import json
 import re
 import shlex
 from pathlib import Path
@@ -10,15 +11,17 @@ import torch
 from support.command_runs import Desk
 from support.doc_pages import ROOT, text
 from tokenizers import Tokenizer, models, pre_tokenizers
-from training.trainers import VOCABULARY, tiny_gpt2
+from training.trainers import VOCABULARY, save_tiny_bert, tiny_gpt2, told
 from transformers import PreTrainedTokenizerFast
 
 from gradsharding.cli import main
+from gradsharding.training import Site, federate
 
 pytestmark = pytest.mark.filterwarnings("ignore:'pin_memory' argument is set:UserWarning")
 
 SCALED_DOWN = {
     "distilbert/distilgpt2": "pretrained",
+    "sentence-transformers/all-MiniLM-L6-v2": "bert",
     "steps=200": "steps=2",
 }
 
@@ -101,6 +104,81 @@ def test_lora_script_exchanges_only_the_adapter(start_series):
 
     assert series.update(1, "north").keys() == initial.keys()
     assert_saved_final_model(series, "adapter_model.safetensors")
+
+
+def test_late_dpo_site_keeps_the_initial_reference(start_series):
+    run(*blocks("Coordinator: start the series"))
+    series = start_series(Path("initial"), ["north"], 2)
+    model = tiny_gpt2()
+    with Site(model, **series.arguments("north")) as site:
+        for current in site.rounds():
+            if current.number == 2:
+                break
+            model.transformer.ln_f.bias.data += 1
+            site.submit(num_examples=1)
+    assert main(["download", "--urls", str(series.invitation("north")), "start/"]) == 0
+    preference = {"prompt": "w1 w2", "chosen": " w3 w4", "rejected": " w5"}
+    Path("preferences.jsonl").write_text(f"{json.dumps(preference)}\n" * 8)
+    trainer = run(*blocks("Tune with preferences"), series)["trainer"]
+
+    name = "transformer.ln_f.bias"
+    assert safetensors.torch.load_file("start/model.safetensors")[name].min() == 1
+    assert torch.equal(trainer.ref_model.state_dict()[name], series.model(0)[name])
+    assert torch.equal(trainer.model.state_dict()[name], series.model(2)[name])
+
+
+@pytest.mark.parametrize("extra", ["classifier", "dense"])
+def test_encoder_with_further_weights_travels_as_one_file(start_series, caplog, monkeypatch, extra):
+    st = pytest.importorskip("sentence_transformers", reason="`make torch-oldest` lacks it")
+    from datasets import Dataset
+    from sentence_transformers.sentence_transformer import losses, modules
+
+    # For its model card, the library would look the folder's name up on the Hub.
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    save_tiny_bert(Path("bert"))
+    with_classifier, recipe = blocks("Train a sentence encoder")
+    imports, _, saving, *loading = recipe.splitlines()
+
+    def build():
+        variables = run(with_classifier)
+        model = variables["model"]
+        if extra == "dense":
+            del model[0].classifier
+            model.append(modules.Dense(8, 4))
+            variables["loss"] = losses.CosineSimilarityLoss(model)
+        return variables
+
+    exec(f"{imports}\n{saving}", build())
+    series = start_series(safetensors.torch.load_file("initial.safetensors"), ["north"], 1)
+    site = build()
+    pairs = {"first": ["w1 w2", "w3"], "second": ["w4", "w5 w6"], "label": [0, 1]}
+    trainer = st.SentenceTransformerTrainer(
+        site["model"], train_dataset=Dataset.from_dict(pairs), loss=site["loss"]
+    )
+    federate(trainer, steps=2, **series.arguments("north"))
+    trainer.train()
+    assert main(["download", "--urls", str(series.invitation("north")), "final.safetensors"]) == 0
+    exec("\n".join([imports, *loading]), build())
+
+    name = "0.classifier.weight" if extra == "classifier" else "2.linear.weight"
+    assert not torch.equal(series.model(1)[name], series.model(0)[name])
+    loaded = st.SentenceTransformer("final")
+    torch.testing.assert_close(loaded.encode("w1 w7"), site["model"].encode("w1 w7"))
+    assert told(caplog) == []
+
+
+@pytest.mark.filterwarnings("ignore:::lightning")
+def test_lightning_script_trains_and_scores(start_series):
+    pytest.importorskip("lightning", reason="`make torch-oldest` has no Lightning")
+    coordinator, script = blocks("Use Lightning")
+    run(coordinator)
+    initial = safetensors.torch.load_file("initial.safetensors")
+    series = start_series(initial, ["north"], 2, evaluation={})
+    model = run(script, series)["model"]
+
+    torch.testing.assert_close(dict(model.net.state_dict()), series.model(2), rtol=0, atol=0)
+    first, last = (series.evaluation(number, "north").metrics["loss"] for number in (0, 2))
+    assert last < first
 
 
 def test_readme_shows_the_lines_of_the_guide():

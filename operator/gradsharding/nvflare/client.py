@@ -101,8 +101,8 @@ def init(
 def patch(*_args: Any, **_kwargs: Any) -> NoReturn:
     """Reject NVFlare's integrations with Lightning and Hugging Face. Raises SettingsError."""
     raise SettingsError(
-        "patch() is not supported: use gradsharding.training.federate for a Hugging Face Trainer, "
-        "or follow examples/lightning_digits for Lightning"
+        "patch() is not supported: use gradsharding.training.federate for the Trainer of "
+        "Hugging Face or Lightning"
     )
 
 

@@ -1,4 +1,4 @@
-"""Make a Lightning Trainer a site of a series."""
+"""The callback that the example of 0.13.0 told users to copy. Their copies must keep working."""
 
 from lightning import Callback, LightningModule, Trainer
 
