@@ -18,7 +18,7 @@ def types() -> tuple[type, ...]:
 def sharing_problem(copied: Iterable[Any], namespaces: Iterable[Mapping[str, Any]]) -> str | None:
     """Describe the objects that share a trainable variable. ``namespaces`` may have their names."""
     owners: dict[int, Any] = {}
-    sharing = {}
+    sharing: dict[int, Any] = {}
     for value in copied:
         for variable in getattr(value, "variables", [value]):
             first = owners.setdefault(id(variable), value)
