@@ -13,8 +13,12 @@ from gradsharding._site.pytorch.blocks import own_pieces
 from gradsharding._site.training.carried.local_values import LocalValues
 from gradsharding._site.training.carried.optimizers import discard_state
 from gradsharding._site.training.ranks import Ranks
+from gradsharding._site.training.reset import CarriedState
 from gradsharding._site.training.weights import Weights
 from gradsharding.torch import load_aggregate, save_update
+
+# The tests also step outside a graph.
+pytestmark = pytest.mark.filterwarnings("ignore:This instance was constructed with capturable")
 
 assert_equal = partial(torch.testing.assert_close, rtol=0, atol=0, check_device=False)
 
@@ -103,6 +107,17 @@ def test_capturable_optimizer_restarts_in_the_same_memory(device, name, options,
 
     assert all(optimizer.state[weight].get(key) is tensor for key, tensor in before.items())
     assert_equal(train(weight, optimizer, 0.5), train(*create(), 0.5))
+
+
+@pytest.mark.parametrize("capturable", [True, False])
+def test_reset_keeps_only_the_gradients_that_a_graph_may_write(device, capturable):
+    model = constant_layer(1, device)
+    optimizer = torch.optim.Adam(model.parameters(), capturable=capturable)
+    gradient = model.weight.grad = torch.full_like(model.weight, torch.nan)
+    with closing(CarriedState(model, optimizer, None, Ranks())) as carried:
+        carried.before_load(Offer(2, 9, None, True, False, "model", "update"))
+    assert model.weight.grad is (gradient if capturable else None)
+    assert not capturable or gradient.item() == 0
 
 
 def test_unknown_state_of_a_capturable_optimizer_is_removed(device):

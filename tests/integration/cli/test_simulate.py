@@ -459,6 +459,7 @@ def run_saved_commands(desk, seaweedfs, prefix):
         ("--sites 2", "--exec"),
         ("--sites 2 --exec python --script python", "--script"),
         ("--sites 2 --script python --max-trainers 1", "--max-trainers"),
+        ("--sites 2 --script python --gpus 0,all", "--gpus"),
         ("--sites 2 --script python --evaluate python", "--evaluate"),
         ("--sites 2 --script python --num-examples 1", "--num-examples"),
         ("--sites 2 --function train.py", "FILE.py:FUNCTION"),

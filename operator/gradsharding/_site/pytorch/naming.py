@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from gradsharding._site.model_files.writing import dtype_in_files
+from gradsharding._site.pytorch.blocks import is_sharded
 from gradsharding._site.pytorch.changes import trainable_names
 from gradsharding._site.pytorch.libraries import adapter_names, library_model
 from gradsharding._site.pytorch.sharded import gathered
@@ -229,6 +230,14 @@ def _fitting(naming: Naming, state: State, file: Shapes) -> int:
     return equal + sum(len(conversion.sources) for conversion in naming.conversions)
 
 
+def _to_convert(tensor: torch.Tensor) -> torch.Tensor:
+    """Move a tensor to the CPU, because converting copies it whole and a GPU may be full.
+
+    A DTensor stays, since every rank converts it, and one machine may have many ranks.
+    """
+    return gathered(tensor) if is_sharded(tensor) else tensor.cpu()
+
+
 def _unique[T](pairs: Sequence[tuple[str, T]]) -> dict[str, T]:
     tensors: dict[str, T] = {}
     for name, tensor in pairs:
@@ -291,7 +300,7 @@ class Conversion:
         waiting: dict[str, torch.Tensor] = {}
 
         def convert() -> dict[str, torch.Tensor]:
-            return self._to_file({name: gathered(tensor) for name, tensor in inputs.items()})
+            return self._to_file({name: _to_convert(tensor) for name, tensor in inputs.items()})
 
         def compute(name: str) -> torch.Tensor:
             # One conversion yields the tensors of all experts. Keep each until it is written.

@@ -27,6 +27,7 @@ from gradsharding._site.pytorch.state import state_of
 from gradsharding._site.pytorch.tensors import identity
 from gradsharding._site.training.carried.local_values import LocalValues
 from gradsharding._site.training.carried.optimizers import (
+    discard_gradients,
     discard_state,
     groups_of,
     has_non_finite_state,
@@ -126,8 +127,7 @@ class CarriedState:
         self._reset_optimizer()  # last, because some of its state may be among those settings
 
     def _reset_optimizer(self) -> None:
-        for parameter in self._parameters():
-            parameter.grad = None
+        discard_gradients(self._parameters(), self._optimizer)
         discard_state(self._optimizer)
 
     def _repair_local_tensors(self) -> None:

@@ -13,6 +13,7 @@ from gradsharding._tools.session.resources import read_series
 from gradsharding._tools.trials import stalls
 from gradsharding._tools.trials.errors import TrialFailed
 from gradsharding._tools.trials.folder import TrialFolder
+from gradsharding._tools.trials.gpus import explaining_gpu_memory
 from gradsharding._tools.trials.job import NO_DEADLINE, Job
 from gradsharding._tools.trials.processes import Launch, LoggedProcess, Start, supervising
 from gradsharding._tools.trials.runner import Runner
@@ -164,7 +165,7 @@ def process_sites(
         invite(member.name)
         folder.site(member.name).evaluator_failure.unlink(missing_ok=True)
         launches[member.name] = site_launch(job, folder, member.name, fingerprint)
-    with supervising() as start:
+    with explaining_gpu_memory(job), supervising() as start:
         yield ProcessSites(folder, runner, start, launches, series.discarded_rounds, bucket)
 
 
