@@ -3,17 +3,20 @@
 The emulator tests need aws-lambda-rie (LAMBDA_RIE or PATH) and permission to create memory cgroups.
 """
 
+import asyncio
 import base64
 import hashlib
 import io
 import json
 import os
 import signal
+from types import SimpleNamespace
 
 import boto3
 import pytest
 from analysis.memory import CAPS, smallest_cap
 from aws.account import Account, AwsConfig
+from aws.backend import BilledPlatform
 from aws.estimate import expected, starting_memory
 from aws.main import main, systems
 from aws.policies import USER
@@ -23,7 +26,13 @@ from harness import layouts
 from harness.results import MEMORY_CAP, RESULTS, ResultFile
 from harness.updates import Workload
 from support.lambda_account import LambdaAccount
+from support.lambda_platform import FUNCTION, TASK, fake  # noqa: F401 - a fixture
+from support.round_kit import spec
 
+from gradsharding._coordinator.execution.dispatcher import Dispatcher
+from gradsharding._coordinator.execution.retries import Limits
+from gradsharding._coordinator.planning.inputs.layout import TensorLayout
+from gradsharding._coordinator.planning.planner import plan_before_updates
 from gradsharding._coordinator.platforms.aws_lambda.package import (
     Package,
     Target,
@@ -165,6 +174,23 @@ class TestOnEmulator:
         message = capsys.readouterr().err
         assert f"function {account.functions[0]}: AccessDeniedException" in message
         assert buckets() == []
+
+
+@pytest.mark.usefixtures("fake")
+def test_invocation_that_the_dispatcher_sends_is_billed():
+    platform = BilledPlatform(SimpleNamespace(config=AwsConfig("eu-west-1")), "gradsharding-test")
+    plan = plan_before_updates(spec(), TensorLayout.of([("weight", "F32", (4,))]), None, 2)
+
+    async def invoke_shard():
+        limits = Limits(memory_mib=256, timeout_seconds=60, backoff_limit=1, max_concurrency=1)
+        dispatcher = Dispatcher(platform, lambda _plan: FUNCTION, lambda *_: TASK, limits)
+        dispatcher.want(plan, "digest", {0: plan.shard_parts(0)}, plan.sizing, ends=0)
+        await dispatcher.changed.wait()
+        await platform.release()
+        return dispatcher.snapshot().attempts
+
+    assert [attempt.outcome for attempt in asyncio.run(invoke_shard())] == ["Done"]
+    assert len(platform.costs) == 1
 
 
 @pytest.fixture

@@ -246,18 +246,19 @@ class PacksTasks(Protocol):
             task: The task, with presigned URLs.
 
         Returns:
-            The payload for ``invoke_packed``.
+            The payload for ``invoke``.
 
         Raises:
             RoundFailed: The task is too large.
         """
         ...
 
-    async def invoke_packed(self, payload: bytes) -> ReduceResult:
-        """Run one task, as ``invoke`` does.
+    async def invoke(self, task: ReduceTask | bytes, attempt: int) -> ReduceResult:
+        """Run one task, as ``Platform.invoke`` does.
 
         Args:
-            payload: The result of ``pack``.
+            task: The task, or the result of ``pack``.
+            attempt: The number of this invocation of the shard.
 
         Returns:
             The reducer's result.

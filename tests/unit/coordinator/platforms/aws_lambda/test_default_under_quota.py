@@ -84,7 +84,7 @@ class Timed(LambdaPlatform):
     def pack(self, task):
         return task
 
-    async def invoke_packed(self, task):
+    async def invoke(self, task, attempt):
         moved = input_bytes(task) + task.parts[-1].end - task.parts[0].start
         seconds = SECONDS_PER_CALL + len(task.sources) * SECONDS_PER_SOURCE
         await self.account.run(
