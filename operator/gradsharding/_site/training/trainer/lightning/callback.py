@@ -155,7 +155,8 @@ class LightningCallback(RoundDriver):
 
     def on_train_batch_end(self, _trainer: Any, module: Any, outputs: Any, *batch: Any) -> None:
         """Count a batch that has stepped any optimizer, and end the round if that is due."""
-        assert self._round is not None
+        current = self._round
+        assert current is not None
         loss = outputs.get("loss") if isinstance(outputs, dict) else None
         if isinstance(loss, torch.Tensor):
             self._loss.add(loss.mean())
@@ -166,7 +167,7 @@ class LightningCallback(RoundDriver):
         self._steps_taken += 1
         self._limits.steps += 1
         with self._leaving_if_interrupted():
-            if self._round.should_stop() or self._steps_taken == self._steps:
+            if current.should_stop() or self._steps_taken == self._steps:
                 self._submit_update()
                 self._load_next_model()
         if self._round is None:
