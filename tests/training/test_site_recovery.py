@@ -163,7 +163,7 @@ def test_estimated_step_size_is_reset_with_the_state(loader):
     assert (group["d"], group.get("numerator_weighted"), group["lr"]) == (1e-6, None, 0.5)
 
 
-def test_healthy_site_keeps_its_state_in_silence(loader, caplog):
+def test_healthy_site_keeps_its_state_and_only_reports_a_tensor_outside(loader, caplog):
     model = normalized_model()
     norm = model[1]
     norm.register_buffer("mask", torch.tensor([0.0, -inf]))
@@ -180,7 +180,8 @@ def test_healthy_site_keeps_its_state_in_silence(loader, caplog):
     load()
     assert_equal(norm.running_var, trained)
     assert optimizer.state
-    assert not caplog.messages
+    (message,) = caplog.messages
+    assert "outside the model" in message
 
 
 @pytest.mark.parametrize("is_secure", [False, True])
