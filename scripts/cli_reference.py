@@ -62,8 +62,7 @@ def reference() -> str:
                 repeated.setdefault(described_under[row], []).append(row)
                 continue
             own.append(row)
-            if _is_option(row):
-                described_under[row] = name
+            described_under[row] = name
         blocks += [f"## {name}", *map(_prose, command.help.split("\n\n"))]
         blocks += [f"```text\n{_usage(name, command)}\n```", _list(own)]
         for earlier, options in repeated.items():
