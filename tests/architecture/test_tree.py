@@ -18,7 +18,7 @@ SHADOWING = {"http", "types", "select", "queue", "round"}
 # These send a user's functions to a trial's workers, over a pipe and never through a store.
 SENDERS = tuple(
     f"trials/workers/{name}.py"
-    for name in ("arrays", "contents", "packing", "pickler", "process_settings")
+    for name in ("arrays", "child_processes", "contents", "packing", "pickler", "process_settings")
 )
 
 
