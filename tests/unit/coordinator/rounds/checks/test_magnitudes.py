@@ -10,7 +10,7 @@ from support.memory_store import MemoryStore
 from support.round_kit import PREFIX, document, make_round, output_tensors, run, spec
 from support.small_updates import aggregate, reasons, warned
 
-from gradsharding._coordinator.rounds.checks import magnitudes
+from gradsharding._coordinator.rounds.checks.magnitudes import IF_INTENDED
 from gradsharding._coordinator.rounds.collection.collect import Collector
 from gradsharding._coordinator.rounds.reading.base_model import read_base_inputs
 from gradsharding._coordinator.rounds.state.step import Calls
@@ -384,16 +384,15 @@ def test_further_update_costs_its_header_and_one_read_per_sampled_tensor():
     assert requests == [PREFIX, *[f"{PREFIX}last.safetensors"] * 5]
 
 
-def test_round_that_was_planned_with_an_earlier_advice_keeps_its_plan(
-    bucket, platform, monkeypatch
-):
-    earlier = "its values are far larger than the other updates': list them in aggregation.buffers"
+def test_round_that_was_planned_with_an_earlier_advice_keeps_its_plan(bucket, platform):
+    earlier = "the coordinator can list their tensors in aggregation.buffers"
     fill(bucket, [trained(1), trained(2), trained(3), normal(4, 50)])
     round_spec = spec(**AFTER_MODEL)
-    with monkeypatch.context() as patch:
-        patch.setattr(magnitudes, "_HUGE", earlier)
-        make_round(bucket, wait=False, spec=round_spec).reconcile(Calls())
+    make_round(bucket, wait=False, spec=round_spec).reconcile(Calls())
+    [plan] = [info.key for info in bucket.list("") if info.key.endswith("plan.json")]
+    bucket.put(plan, bucket.get(plan).replace(IF_INTENDED.encode(), earlier.encode()))
     run(make_round(bucket, wait=False, spec=round_spec), platform)
-    assert [row["reason"] for row in document(bucket)["rejected"]] == [earlier]
+    [rejected] = document(bucket)["rejected"]
+    assert rejected["reason"].endswith(earlier)
     expected = np.mean([trained(seed) for seed in (1, 2, 3)], axis=0)
     np.testing.assert_allclose(output_tensors(bucket)["w"], expected, atol=1e-6)
