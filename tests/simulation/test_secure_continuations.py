@@ -12,6 +12,7 @@ from support.memory_store import MemoryStore
 
 from gradsharding._coordinator.series.session import SeriesBlocked, SeriesSession
 from gradsharding._coordinator.series.stepping.step import SeriesStepper
+from gradsharding._shared.documents.keys import SERIES_SUFFIX
 from gradsharding.api.pointer import SeriesState
 from gradsharding.errors.reason import Reason
 
@@ -136,6 +137,27 @@ def test_continuation_that_has_started_cannot_change_to_an_earlier_model(bucket,
     continue_from(model_key(2))
     with pytest.raises(SeriesBlocked, match="secure round 2"):
         continue_from(resave(bucket, 1))
+
+
+@pytest.mark.parametrize("choose", [original, copy, resave])
+def test_open_round_cannot_change_to_the_initial_model(
+    bucket, continue_from, leave_pointer_stale, choose
+):
+    leave_pointer_stale()
+    bucket.delete([info.key for info in bucket.list("2/") if not info.key.endswith(SERIES_SUFFIX)])
+    with pytest.raises(SeriesBlocked, match="secure round 1"):
+        continue_from(choose(bucket, 0), 2)
+    assert continue_from(model_key(1), 2) == model_key(1)
+
+
+def test_abandoned_continuation_cannot_resume_after_other_rounds(objects, continue_from):
+    bucket, stored = objects
+    initial = copy(bucket, 0)
+    later = {key: stored.pop(key) for key in list(stored) if key != initial}
+    continue_from(initial, 9)
+    stored.update(later)
+    with pytest.raises(SeriesBlocked, match="secure round 2"):
+        continue_from(initial, 9)
 
 
 def test_edited_model_needs_another_id(bucket, continue_from):

@@ -40,7 +40,8 @@ def check_one_sum(
     """Raise ResourceError if the sites have a later model than ``model``. Raises StoreError."""
     if series.secure is None or model is None:
         return
-    if progress.last_successful_round is None and not _has_started_from(series, output, model):
+    is_first = progress.last_successful_round is None
+    if is_first and not _has_started_from(series, output, stored, model):
         earlier = before_renaming(series, output, stored)
         # The pointer may be stale, and the manifests may be deleted, so either can be the newest.
         sums = [*_newest_committed(series, output), *_offered(earlier, output, progress, stored)]
@@ -62,9 +63,14 @@ def check_one_sum(
         )
 
 
-def _has_started_from(series: SeriesSpec, output: Bucket, model: Model) -> bool:
+def _has_started_from(
+    series: SeriesSpec, output: Bucket, stored: Pointer | None, model: Model
+) -> bool:
+    if stored is not None and not series.first_round <= stored.round <= series.last_round:
+        return False  # other rounds may have run since
     record = read_record(output, series.output_key(series.first_round))
-    return record is not None and record.initial_etag == model.etag
+    # A later round's record also names the initial model, from which it only descends.
+    return record is not None and record.before is None and record.initial_etag == model.etag
 
 
 def _offered(
