@@ -161,6 +161,15 @@ def test_series_under_another_prefix_may_have_no_noise(world, earlier, model):
     assert first_round_of(world, renamed({}, 1, model, "next/")).aggregation.noise is None
 
 
+def test_series_under_another_prefix_may_raise_its_first_round(world):
+    run_first_round(world, noisy(6))
+    for first in (1, 2):
+        assert (
+            first_round_of(world, renamed({}, first, model_key(1), "next/")).aggregation.noise
+            is None
+        )
+
+
 @pytest.mark.parametrize("first", [1, 2])
 def test_renamed_output_drops_noise_that_no_site_has_met(world, first):
     world.open(world.session(with_aggregation(noisy(6))))
