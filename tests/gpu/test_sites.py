@@ -126,3 +126,16 @@ def test_unknown_state_of_a_capturable_optimizer_is_removed(device):
     optimizer.state[weight] = {"step": torch.ones(()), "trust": torch.ones(3)}
     discard_state(optimizer)
     assert not optimizer.state
+
+
+def test_reset_removes_sparse_gradients_and_momentum(device):
+    model = torch.nn.Embedding(3, 2, sparse=True, device=device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    (model(torch.tensor([1], device=device)).sum() * torch.nan).backward()
+    optimizer.step()
+    if device == "cpu":
+        optimizer.param_groups[0]["capturable"] = True  # as SGD is on a GPU
+    with closing(CarriedState(model, optimizer, None, Ranks())) as carried:
+        carried.before_load(Offer(2, 9, None, True, False, "model", "update"))
+    assert model.weight.grad is None
+    assert not optimizer.state

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 import torch
 
@@ -88,7 +88,7 @@ def discard_gradients(parameters: Iterable[torch.Tensor], optimizer: object) -> 
         for parameter, _ in _capturable(nested)
     }
     for parameter in parameters:
-        if id(parameter) in captured and parameter.grad is not None:
+        if id(parameter) in captured and _is_dense(parameter.grad):
             parameter.grad.detach().zero_()
         else:
             parameter.grad = None
@@ -102,7 +102,7 @@ def _capturable(optimizer: object) -> Iterator[tuple[torch.Tensor, dict[str, Any
     """
     for group in groups_of(optimizer):
         # SGD needs no flag for that. With dampening, a momentum of zero would differ from none.
-        is_sgd = isinstance(optimizer, torch.optim.SGD) and not group["dampening"]
+        is_sgd = isinstance(optimizer, torch.optim.SGD) and not group.get("dampening")
         for parameter in group["params"]:
             if group.get("capturable") or (is_sgd and parameter.is_cuda):
                 yield parameter, group
@@ -116,7 +116,12 @@ def _first_values(rate: float) -> dict[str, float]:
 
 def _can_restart(state: dict[str, Any]) -> bool:
     """False for another library's state, whose first values are unknown."""
-    return state.keys() <= _first_values(0).keys() and all(map(torch.is_tensor, state.values()))
+    return state.keys() <= _first_values(0).keys() and all(map(_is_dense, state.values()))
+
+
+def _is_dense(value: object) -> TypeGuard[torch.Tensor]:
+    """False for a sparse embedding's gradient or momentum, which cannot be filled in place."""
+    return isinstance(value, torch.Tensor) and value.layout == torch.strided
 
 
 def _restart(state: dict[str, torch.Tensor], rate: float) -> None:
