@@ -18,7 +18,7 @@ from gradsharding._site.flower_apps.project import (
 )
 from gradsharding._site.joining.errors import SetupError, TrainerCrashed
 from gradsharding._site.joining.functions import without_promotion
-from gradsharding._site.joining.garbage import collect_garbage
+from gradsharding._site.joining.garbage import collecting_garbage
 from gradsharding._site.joining.loading import load_instance
 from gradsharding._site.joining.weights import Weights, as_arrays
 from gradsharding.errors import UpdateError
@@ -69,6 +69,7 @@ class Node:
         node_config = _NodeConfig(self._app.node_config)
         return internals.new_context(self._id, node_config, self._app.run_config, state)
 
+    @collecting_garbage()
     def call(self, kind: str, number: int, content: Config, context: Any, is_legacy: bool) -> Any:
         """Run the app's mods and handler, and return the reply's content. Raises TrainerCrashed."""
         message = internals.new_message(content, kind, self._id, number)
@@ -78,7 +79,6 @@ class Node:
                 reply = self._client(message, context)
         except (Exception, SystemExit) as error:
             raise TrainerCrashed(f"{subject} raised {type(error).__name__}: {error}") from error
-        collect_garbage()
         if not isinstance(reply, records.Message):
             raise TrainerCrashed(f"{subject} returned {type(reply).__name__}, not a Message")
         if reply.has_error():

@@ -16,7 +16,7 @@ from gradsharding._shared.documents.evaluation import evaluated_model
 from gradsharding._site.joining.errors import SetupError, TrainerCrashed, TrainerFailed
 from gradsharding._site.joining.events import Problem
 from gradsharding._site.joining.finished_update import FinishedUpdate
-from gradsharding._site.joining.garbage import collect_garbage
+from gradsharding._site.joining.garbage import collecting_garbage
 from gradsharding._site.joining.trainer import NoUpdate, Scores, Task
 from gradsharding._site.joining.weights import (
     Weights,
@@ -161,6 +161,7 @@ class _SiteFunction:
 class FunctionTrainer(_SiteFunction):
     """Calls ``train(weights, site)``."""
 
+    @collecting_garbage()
     def train(self, task: Task) -> FinishedUpdate | NoUpdate:
         """Call the function, and write what it returns as the update."""
         if task.assignment.content == DELTAS:
@@ -216,6 +217,7 @@ class FunctionTrainer(_SiteFunction):
 class FunctionScorer(_SiteFunction):
     """Calls ``test(weights)``."""
 
+    @collecting_garbage()
     def score(self, task: Task, timeout_seconds: float) -> Scores:  # noqa: ARG002
         """Call the function, however long it takes."""
         moment = "after" if task.pointer.has_ended else "before"
@@ -274,13 +276,11 @@ def _call(function: Callable[..., object], place: str, *arguments: object) -> ob
     # The site's paths may be relative, so a change of directory must end with the call.
     with chdir(Path.cwd()):
         try:
-            result = function(*arguments)
+            return function(*arguments)
         except (Exception, SystemExit) as error:  # sys.exit(0) must not pass for a finished series
             detail = f": {error}" if str(error) else ""
             message = f"{_name_of(function)} raised {type(error).__name__} {place}{detail}"
             raise TrainerCrashed(message) from error
-    collect_garbage()
-    return result
 
 
 def _parse_result(result: object) -> tuple[Weights, int, object]:

@@ -12,9 +12,14 @@ from contextlib import contextmanager
 _frozen_modules = 0
 
 
-def collect_garbage() -> None:
-    """Run a full collection. Call this after each call of the user's code."""
+@contextmanager
+def collecting_garbage() -> Iterator[None]:
+    """Run a full collection after a function that calls the user's code, as its decorator.
+
+    By then the user's result is dead too. It may be a Keras model, which freezing would keep forever.
+    """
     global _frozen_modules
+    yield
     gc.collect()
     # Walking through PyTorch would take half a second each time. Freezing it once at the start is
     # not enough, because much of it is imported only with the first optimizer.
