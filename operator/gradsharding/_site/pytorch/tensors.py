@@ -161,7 +161,8 @@ def chunks(
                 start = _from_bytes(data, base.dtype, chunk.shape).to(chunk.dtype)
                 # An unchanged infinity, as in a mask, has the difference 0 instead of NaN.
                 chunk = (chunk - start).masked_fill_(start.isinf() & (chunk == start), 0)
-            yield memoryview(chunk.view(torch.uint8).numpy())
+            # One element counts as contiguous with any stride, but a view needs a last stride of 1.
+            yield memoryview(chunk.unsqueeze(-1).view(torch.uint8).numpy().reshape(-1))
 
 
 def reader_of(source: Source) -> Reader:

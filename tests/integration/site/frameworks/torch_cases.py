@@ -52,6 +52,9 @@ def case_every_dtype_and_memory_layout(folder):
         "transposed": base.float().T,
         "strided": base.float()[::2, 1::2],
         "expanded": torch.ones(1, 3).expand(4, 3),
+        "expanded_scalar": torch.tensor(1.5).expand(3),
+        "sliced_to_one": base.float()[1:2, 3],
+        "channels_last": base.float().reshape(1, 2, 3, 4).to(memory_format=torch.channels_last),
         "scalar": torch.tensor(2.5, dtype=torch.bfloat16),
         "empty": torch.ones(0, 3),
     }
