@@ -159,6 +159,7 @@ def test_crash_closes_the_site_and_a_checkpoint_resumes(start_series, tmp_path, 
             raise Crash
 
     crashing = make_trainer(tmp_path, callbacks=[BeforeStep(crash)], **settings)
+    crashing.evaluator = object()  # the user's own, unlike that of sentence-transformers
     federate(crashing, steps=3, **series.arguments("north"))
     with pytest.raises(Crash):
         crashing.train()

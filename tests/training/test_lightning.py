@@ -250,6 +250,16 @@ def test_finished_series_loads_its_model_without_training(start_series, caplog):
     assert "already finished" in told(caplog)[0]
 
 
+def test_evaluations_draw_no_random_numbers(start_series):
+    states = []
+    for spec in ({}, {"evaluation": {}}):
+        series = start_series(network(), ["north"], 2, **spec)
+        torch.manual_seed(0)
+        federated(series).fit(Validating(), loader(), loader(6, seed=5))
+        states.append(torch.get_rng_state())
+    assert torch.equal(*states)
+
+
 def test_validation_scores_each_global_model_and_changes_nothing(start_series):
     series = start_series(network(), ["north"], 2, evaluation={})
     module = Validating()

@@ -55,3 +55,9 @@ def test_checkpoint_may_exclude_its_optimizer(model, path):
     checkpoint = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
     save_update(checkpoint, path, num_examples=1, exclude=["optimizer.*"])
     assert list(load(path)) == ["body.weight", "head.weight"]
+
+
+def test_checkpoint_that_holds_a_module_may_lack_an_optimizer(model, path):
+    with pytest.warns(ModelWarning, match=r"'optimizer\.\*'"):
+        save_update({"model": model}, path, num_examples=1, exclude=["optimizer.*"])
+    assert list(load(path)) == ["body.weight", "head.weight"]

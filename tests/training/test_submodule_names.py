@@ -32,6 +32,20 @@ def test_only_the_trainable_submodule_with_the_same_shapes_is_loaded_and_saved(p
     torch.testing.assert_close(safetensors.torch.load_file(tmp_path / "update"), file)
 
 
+@pytest.mark.parametrize("trains_other", [False, True])
+def test_freezing_after_the_load_does_not_change_the_update(published, tmp_path, trains_other):
+    other = nn.Linear(3, 2).requires_grad_(False)
+    model = nn.ModuleDict({"net": nn.Linear(3, 2), "other": other})
+    with pytest.warns(Warning, match="other.weight"):
+        load_aggregate(model, published, strict=False)
+    model.net.requires_grad_(False)
+    other.requires_grad_(trains_other)
+
+    save_update(model, tmp_path / "update", num_examples=1, exclude="other.*")
+    saved = safetensors.torch.load_file(tmp_path / "update")
+    torch.testing.assert_close(saved, safetensors.torch.load_file(published))
+
+
 def test_two_trainable_submodules_are_refused_until_one_is_frozen(start_series):
     model = nn.ModuleDict({"left": nn.Linear(3, 2), "right": nn.Linear(3, 2)})
     series = start_series(nn.Linear(3, 2), ["north"], 1)

@@ -38,6 +38,9 @@ _REMEMBERED = "_gradsharding_file_shapes"
 """The module attribute with the shapes in the loaded file. It holds only built-in types, so it
 survives ``deepcopy`` and ``torch.save``."""
 
+_SUBMODULE = "_gradsharding_file_submodule"
+"""The module attribute with the name of the submodule that a file has fitted."""
+
 _PARAMETRIZED = re.compile(r"(.*\.)?parametrizations\.(\w+)\.(original[01]?|0\._[uv])")
 _HOOK_SUFFIXES = {"original0": "g", "original1": "v", "original": "orig", "0._u": "u", "0._v": "v"}
 """The suffixes that the hook-based ``weight_norm`` and ``spectral_norm`` use instead."""
@@ -132,29 +135,38 @@ def naming_of(state: State, file: Shapes) -> Naming:
     naming = _naming_of_whole(state, file)
     if naming.aliases or naming.conversions:
         return naming
-    prefixes = _fitting_prefixes(state, file)
+    prefix = _choose_submodule(state, file)
+    return naming if prefix is None else Naming({name: f"{prefix}.{name}" for name in file})
+
+
+def _choose_submodule(state: State, file: Shapes) -> str | None:
+    """Return the submodule that has all of a file's tensors. A frozen teacher does not count.
+
+    The module keeps the choice, so that freezing a part later does not change the update's names.
+    """
+    if state.module is None or not file:
+        return None
+    shapes = {name: tuple(tensor.shape) for name, tensor in state.tensors.items()}
+
+    def fits(prefix: str) -> bool:
+        return all(shapes.get(f"{prefix}.{name}") == shape for name, shape in file.items())
+
+    attributes = vars(innermost(state.module))
+    chosen: str | None = attributes.get(_SUBMODULE)
+    if chosen is not None and fits(chosen):
+        return chosen
+    paths = (name.split(".") for name in trainable_names(state))
+    trainable = {".".join(path[:end]) for path in paths for end in range(1, len(path))}
+    prefixes = sorted(filter(fits, trainable))
     if len(prefixes) > 1:
         raise UpdateError(
             f"the file's tensors fit several trainable parts of the model ({listed(prefixes)}): "
             "freeze all but one with requires_grad_(False), or use a file of the whole model"
         )
     if not prefixes:
-        return naming
-    return Naming({name: f"{prefixes[0]}.{name}" for name in file})
-
-
-def _fitting_prefixes(state: State, file: Shapes) -> list[str]:
-    """List the submodules that have all of a file's tensors. A frozen teacher does not count."""
-    if state.module is None or not file:
-        return []
-    paths = (name.split(".") for name in trainable_names(state))
-    prefixes = {".".join(path[:end]) for path in paths for end in range(1, len(path))}
-    shapes = {name: tuple(tensor.shape) for name, tensor in state.tensors.items()}
-    return sorted(
-        prefix
-        for prefix in prefixes
-        if all(shapes.get(f"{prefix}.{name}") == shape for name, shape in file.items())
-    )
+        return None
+    attributes[_SUBMODULE] = prefixes[0]
+    return prefixes[0]
 
 
 def _naming_of_whole(state: State, file: Shapes) -> Naming:

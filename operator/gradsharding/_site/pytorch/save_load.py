@@ -121,7 +121,8 @@ def save_update(
     )
     # Patterns also choose which of an adapter's frozen weights are checked.
     tested += [spelling for name in plan.naming.omitted for spelling in frozen.spellings(name)]
-    check_patterns(tested, include, exclude, is_model=state.module is not None)
+    is_model = state.module is not None and not isinstance(model, Mapping)
+    check_patterns(tested, include, exclude, is_model=is_model)
     if isinstance(model, Mapping) and like is None and not is_delta:
         omitted = state.tensors.keys() - {tensor.name for tensor in plan.tensors}
         chosen = [name for name in omitted if is_chosen([name], include, exclude)]

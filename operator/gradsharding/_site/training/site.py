@@ -67,7 +67,7 @@ _SCORES_OWN_MODEL = (
 )
 _EVALUATOR_CANNOT_TRAIN = (
     "this member has the role Evaluator, so no round takes its update: loop over Site.models(), "
-    "omit the train_dataset of federate's Trainer, or ask the series' owner to change the role"
+    "omit the train_dataset of a Hugging Face Trainer, or ask the series' owner to change the role"
 )
 _TRAINER_HAS_ROUNDS = (
     "only a member with the role Evaluator may just score, and rounds wait for this one: loop over "

@@ -22,6 +22,9 @@ def connect(queue):
     global QUEUE
     QUEUE = queue
 
+def send():
+    QUEUE.send(STEP)
+
 def report():
     QUEUE.put(STEP)
 """
@@ -65,6 +68,16 @@ def train(weights, site):
         return {"w": weights["w"] + helpers.QUEUE.get(timeout=120)}, 1
 """
 
+PIPE = """
+import helpers, multiprocessing
+
+def train(weights, site):
+    receiving, helpers.QUEUE = multiprocessing.Pipe()
+    with multiprocessing.Pool(1, helpers.connect, [helpers.QUEUE]) as pool:
+        pool.apply(helpers.send)
+    return {"w": weights["w"] + receiving.recv()}, 1
+"""
+
 
 @pytest.fixture
 def folder(tmp_path):
@@ -82,3 +95,7 @@ def test_children_draw_different_numbers_from_a_modules_generator(folder):
 
 def test_child_keeps_its_queue_and_skips_a_module_that_it_cannot_import(folder):
     assert model_of(QUEUE_AND_UNKNOWN_MODULE, folder) == 1
+
+
+def test_child_keeps_its_end_of_a_pipe(folder):
+    assert model_of(PIPE, folder) == 1

@@ -90,7 +90,8 @@ def _load_modules(packed: dict[str, bytes]) -> None:
         with suppress(Exception, SystemExit):
             imported[name] = dict(vars(import_module(name)))
     for name in imported:
-        unpack(packed[name])
+        for warning in unpack(packed[name]).new_warnings():
+            sys.stderr.write(f"warning: {warning}\n")  # to the site's log
     kinds = generators.types()
     for name, variables in imported.items():
         own = {key: value for key, value in variables.items() if issubclass(type(value), kinds)}

@@ -25,7 +25,7 @@ _HANDLES = frozenset(
     | {"_csv.reader", "_csv.writer", "csv.DictReader", "csv.DictWriter"}
     | {"zipfile.ZipFile", "tarfile.TarFile", "re.Match"}
     | {"multiprocessing.queues.Queue", "multiprocessing.queues.SimpleQueue"}
-    | {"multiprocessing.pool.Pool"}
+    | {"multiprocessing.pool.Pool", "multiprocessing.connection._ConnectionBase"}
 )
 """Classes that cannot be pickled, and hold no model. As names, so that none has to be imported."""
 _CONSTANTS = (type(None), int, float, str, bytes, tuple, frozenset)

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from gradsharding._site.training.trainer.lightning.setups import size_of
+from gradsharding._site.training.trainer.lightning.setups import package_of, size_of
 
 
 def validate(trainer: Any) -> tuple[dict[str, float], int | None]:
@@ -30,7 +30,8 @@ def validate(trainer: Any) -> tuple[dict[str, float], int | None]:
     trainer.callbacks = []
     trainer.validating = True
     try:
-        loop.run()
+        with package_of(trainer).utilities.seed.isolate_rng():  # a loader draws a seed
+            loop.run()
         scores = {name: float(value) for name, value in trainer.callback_metrics.items()}
         return mean_over_ranks(trainer, scores), size_of(loop._combined_loader.flattened)
     finally:
