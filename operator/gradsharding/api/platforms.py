@@ -7,11 +7,9 @@ SDK. ``platforms/registry.py`` maps the same names to platform factories.
 from dataclasses import dataclass
 
 from gradsharding.api.fields import not_among
+from gradsharding.api.sections import DEFAULT_CONCURRENCY
 from gradsharding.errors import RoundFailed
 from gradsharding.errors.reason import Group, Reason
-
-DEFAULT_CONCURRENCY = 16
-"""More functions need a cluster's room or a store's bandwidth, which the planner cannot see."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,12 +4,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from gradsharding._shared.documents.keys import PATCH_SUFFIX
-from gradsharding.api.platforms import DEFAULT_CONCURRENCY
 from gradsharding_reducer.custom.declaration import CustomFunction
 from gradsharding_reducer.encoding import QUANTIZATIONS, Quantization
 from gradsharding_reducer.methods import method_of
 from gradsharding_reducer.methods.base import AggregationMethod
 from gradsharding_reducer.task import RESIDUAL, WEIGHTS
+
+DEFAULT_CONCURRENCY = 16
+"""More functions need a cluster's room or a store's bandwidth, which the planner cannot see."""
 
 KEY_ORDER = "KeyOrder"
 ROTATING = "Rotating"
