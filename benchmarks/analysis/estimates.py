@@ -8,20 +8,21 @@ from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from analysis.planned_rounds import PlannedRound
-from analysis.table_cells import DEFAULT_LIMIT, MODELS, OURS
+from analysis.table_cells import MODELS, OURS
 
 from gradsharding._coordinator.planning.estimates.cost import Work, effort, of_readers, of_updates
 from gradsharding._coordinator.planning.inputs.sampling import SAMPLED_TENSORS
 from gradsharding._coordinator.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
 from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, RATES, egress_usd
 from gradsharding._tools.plans.waiting_cost import HOUR, WaitingCost, waiting_cost
+from gradsharding.api.sections import DEFAULT_CONCURRENCY
 from gradsharding_reducer.encoding import stored_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
 CLIENTS = 20
-_HEADER_BYTES = 8_000
+HEADER_BYTES = 8_000
 _BEFORE_SAMPLING = "0.8.0"
 """The release of the stored rounds that have a price, and whose coordinator sampled no values."""
 
@@ -47,7 +48,7 @@ def emulation_latency(rounds: Iterable[Prediction]) -> float:
     """Return the median time that a wave of the coordinator's requests took in measured rounds."""
     latencies = []
     for row in rounds:
-        if row.planned.max_concurrency > DEFAULT_LIMIT:
+        if row.planned.max_concurrency > DEFAULT_CONCURRENCY:
             continue  # The CPU time for so many tasks would be mistaken for latency.
         without_requests = row.planned.coordinator_seconds(0.0)
         waves = row.planned.coordinator_seconds(1.0) - without_requests
@@ -98,11 +99,6 @@ def clients_usd(size: int, clients: int = CLIENTS) -> float:
     return puts * PRICES.put + of_readers(clients, size) * PRICES.get
 
 
-def clients_usd_of(model: str) -> float:
-    """Return ``clients_usd`` for a model of the paper's table."""
-    return clients_usd(MODELS[model].layout.size + _HEADER_BYTES)
-
-
 def invited_round_usd(counted: Mapping[str, float]) -> float:
     """Return the price of an ``invited_series`` round: its counted requests, and its functions."""
     functions_usd = PlannedRound(MODELS["resnet18"].layout, CLIENTS).functions_usd
@@ -114,7 +110,7 @@ def round_seconds(model: str, cpu_slowdown: int = 1) -> float:
     platform = RATES.platform
     assert platform.mib_per_processor is not None
     slower = replace(platform, mib_per_processor=platform.mib_per_processor * cpu_slowdown)
-    work = Work(MODELS[model].layout.size, _HEADER_BYTES, CLIENTS, 300)
+    work = Work(MODELS[model].layout.size, HEADER_BYTES, CLIENTS, 300)
     return effort(work, 256, 16, 16, replace(RATES, platform=slower)).seconds
 
 

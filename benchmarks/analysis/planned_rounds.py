@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from typing import TYPE_CHECKING
 
+from analysis.table_cells import DEFAULT_LIMIT
 from baselines.ours import ON_LAMBDA
 from harness.specs import round_spec
 from harness.updates import Workload
@@ -49,7 +50,7 @@ class PlannedRound:
     sites: int
     encoding: str | None = None
     memory_mib: int = 256
-    max_concurrency: int = 16
+    max_concurrency: int = DEFAULT_LIMIT
 
     @property
     def seconds(self) -> float:

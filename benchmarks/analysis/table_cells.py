@@ -10,13 +10,20 @@ from harness.functions import MIB
 from harness.updates import Workload
 
 from gradsharding._coordinator.planning.estimates.recommendation import memory_candidates
+from gradsharding.api.platforms import LAMBDA
 from gradsharding_reducer.encoding import QUANTIZATIONS, stored_bytes
 
 CLIENTS = 20
 MIN_MIB = 128
 DEFAULT_MIB = 256
 MAX_MIB = 10_240
-DEFAULT_LIMIT = 16
+DEFAULT_LIMIT = LAMBDA.capabilities.concurrency_on_s3
+"""The default with AWS S3. MinIO stands in for that, so the rounds set it themselves."""
+
+EQUAL_COST = 1.05
+"""A baseline's setting counts as equally expensive up to this multiple of our cost."""
+
+HEADLINE_ROUNDS = 3
 
 COPIES = 3
 """A baseline's function holds the response body, the decoded array and the sum."""
@@ -62,6 +69,23 @@ MODELS = {
     "gpt2-large": Model(layouts.gpt2_large(), (16, 64, 128), (4,)),
     "5gb": Model(layouts.five_gigabytes(), (4, 16, 32, 64, 128), (48,)),
 }
+
+NEAR_OUR_COST = {
+    "resnet18": ((6, 1024), (7, 384), (7, 544), (7, 640), (8, 160)),
+    "vgg16": (
+        (18, 640),
+        (20, 544),
+        (21, 448),
+        (21, 544),
+        (22, 416),
+        (22, 480),
+        (23, 416),
+        (24, 352),
+    ),
+    "gpt2-large": ((24, 466), (28, 413), (33, 365), (33, 448), (40, 318)),
+    "5gb": ((40, 480), (48, 416), (56, 371), (64, 336)),
+}
+"""The functions and MiB with which the paper's algorithm comes closest to our default's cost."""
 
 
 @dataclass(frozen=True)

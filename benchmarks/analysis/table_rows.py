@@ -8,13 +8,15 @@ from math import log
 from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from analysis.estimates import added_reads, clients_usd_of
-from analysis.planned_rounds import PlannedRound, recommended_mib
+from analysis.estimates import HEADER_BYTES, added_reads
+from analysis.estimates import clients_usd as transfers_usd
+from analysis.planned_rounds import recommended_mib
 from analysis.table_cells import (
     BASELINES,
     CLIENTS,
     DEFAULT_LIMIT,
     DEFAULT_MIB,
+    EQUAL_COST,
     MODELS,
     OURS,
     SAMPLE,
@@ -87,12 +89,18 @@ class ModelRows(NamedTuple):
 
     @property
     def default(self) -> Row | None:
-        """Return our row with the default settings, or with a limit that gives the same round."""
-        shards = PlannedRound(self.layout, CLIENTS).shards
-        rows = (
-            self.at("ours", limit, DEFAULT_MIB) for limit in range(DEFAULT_LIMIT, shards - 1, -1)
-        )
-        return next(filter(None, rows), None)
+        """Return our row with the default settings."""
+        return self.at("ours", DEFAULT_LIMIT, DEFAULT_MIB)
+
+    @property
+    def rival(self) -> Row:
+        """Return the row of the paper's algorithm with which our default is compared."""
+        return at_equal_cost(self.of("paper"), self.default)
+
+    @property
+    def lead(self) -> float:
+        """Return that row's time as a multiple of our default's."""
+        return self.rival.seconds / self.default.seconds
 
     def cheapest(self, *systems: str) -> Row | None:
         """Return the row of these systems with the lowest total cost."""
@@ -137,11 +145,6 @@ class ModelRows(NamedTuple):
         tree = self.cheapest(*TREES)
         return tree and tree.total_usd / self.cheapest(system).total_usd
 
-    @property
-    def default_tree_ratio(self) -> float:
-        """Return the cheapest tree's cost as a multiple of that of our default settings."""
-        return self.cheapest(*TREES).total_usd / self.default.total_usd
-
 
 def models(runs: Mapping[str, Any]) -> dict[str, ModelRows]:
     """Return the measured models, smallest first."""
@@ -149,7 +152,7 @@ def models(runs: Mapping[str, Any]) -> dict[str, ModelRows]:
     for name, model in MODELS.items():
         if name not in runs:
             continue
-        rows = _rows(name, runs[name]["rounds"], runs[name]["surroundings"]["release"])
+        rows = rows_of(model.layout, runs[name]["rounds"], runs[name]["surroundings"]["release"])
         found[name] = ModelRows(
             title=model.title,
             layout=model.layout,
@@ -172,28 +175,25 @@ def crossover_bytes(table: Iterable[ModelRows], system: str) -> float | None:
     return None
 
 
-def clients_usd(model: str, cell: Cell) -> float:
+def at_equal_cost(baseline: Sequence[Row], ours: Row) -> Row:
+    """Return the fastest row that costs about as much as ours or less, or else the cheapest."""
+    affordable = [row for row in baseline if row.total_usd <= EQUAL_COST * ours.total_usd]
+    if not affordable:
+        return min(baseline, key=lambda row: row.total_usd)
+    return min(affordable, key=lambda row: row.seconds)
+
+
+def clients_usd(layout: Layout, cell: Cell, clients: int = CLIENTS) -> float:
     """Return the price of the requests with which all clients upload and download in one round."""
-    if cell.encoding:
-        layout = MODELS[model].layout
-        encoded_bytes = stored_bytes(cell.encoding, layout.elements)
-        puts = of_updates(encoded_bytes, CLIENTS, is_on_aws=True).puts
-        gets = of_readers(CLIENTS, layout.size, patch_bytes=encoded_bytes)
-        return puts * PRICES.put + gets * PRICES.get
-    if cell.system in OURS:
-        return clients_usd_of(model)
-    # A baseline's clients write and read one object per shard.
-    return CLIENTS * cell.limit * (PRICES.put + PRICES.get)
-
-
-def transfer_requests(counted: Mapping[str, int]) -> dict[str, int]:
-    """Return the requests that a site was seen to make, without those that no table prices."""
-    return {"gets": counted["gets"] - SMALL_READS, "puts": counted["puts"]}
-
-
-def small_reads_usd() -> float:
-    """Return the price of all sites' small reads in 1,000 rounds."""
-    return 1000 * CLIENTS * SMALL_READS * PRICES.get
+    if cell.system not in OURS:  # A baseline's clients write and read one object per shard.
+        return clients * cell.limit * (PRICES.put + PRICES.get)
+    small_reads_usd = clients * SMALL_READS * PRICES.get
+    if not cell.encoding:
+        return small_reads_usd + transfers_usd(layout.size + HEADER_BYTES, clients)
+    encoded_bytes = stored_bytes(cell.encoding, layout.elements)
+    puts = of_updates(encoded_bytes, clients, is_on_aws=True).puts
+    gets = of_readers(clients, layout.size, patch_bytes=encoded_bytes)
+    return small_reads_usd + puts * PRICES.put + gets * PRICES.get
 
 
 def with_counted_requests(row: Row, site: Mapping[str, int]) -> Row:
@@ -206,7 +206,10 @@ def _worse_ratio(row: Row, baseline: Row) -> float:
     return max(row.seconds / baseline.seconds, row.total_usd / baseline.total_usd)
 
 
-def _rows(model: str, rounds: Sequence[Mapping[str, Any]], release: str) -> list[Row]:
+def rows_of(
+    layout: Layout, rounds: Sequence[Mapping[str, Any]], release: str, clients: int = CLIENTS
+) -> list[Row]:
+    """Return one row for the saved rounds of each cell and mode."""
     groups = defaultdict(list)
     for saved in rounds:
         cell = Cell(saved["system"], saved["limit"], saved["memory_mib"])
@@ -220,7 +223,7 @@ def _rows(model: str, rounds: Sequence[Mapping[str, Any]], release: str) -> list
             times=[saved["seconds"] for saved in group],
             function_seconds=median(saved["function_seconds"] for saved in group),
             usd=1000 * median(map(_aggregation_usd, group)),
-            clients_usd=1000 * clients_usd(model, cell),
+            clients_usd=1000 * clients_usd(layout, cell, clients),
         )
         for (cell, mode), group in groups.items()
     ]

@@ -19,6 +19,7 @@ from analysis import (
 )
 from harness.results import (
     COST,
+    EQUAL_COST_RESULTS,
     GROWTH_RESULTS,
     MICRO_RESULTS,
     RESULTS,
@@ -98,8 +99,8 @@ def context() -> dict[str, Any]:
         "cost": comparison.tables(main.trials, COST),
         "caps": comparison.caps(main.trials),
         "table": table,
+        "equal_cost": table_rows.models(read_json(EQUAL_COST_RESULTS)),
         "paper_models": [table[name] for name in _PAPER_MODELS],
-        "swept_models": _SWEPT_MODELS,
         "growth": read_json(GROWTH_RESULTS),
         "micro": {file.stem: read_json(file) for file in MICRO_RESULTS.glob("*.json")},
         "paper_model": paper_model.summarize(),

@@ -1,7 +1,8 @@
 """Compare one model's rounds with the paper's algorithm and the trees, under emulated Lambda limits.
 
 Each round is saved under benchmarks/results/begun/, so a further command resumes or extends the run.
-With --publish, the run replaces this model's results in benchmarks/results/table.json.
+With --publish, the run replaces this model's results in benchmarks/results/table.json, or with
+--equal-cost in equal_cost.json.
 The large models need up to 16 GiB of memory and 21 GB in the temporary directory.
 """
 
@@ -18,6 +19,7 @@ from analysis.table_cells import (
     MIN_MIB,
     MODELS,
     MODES,
+    NEAR_OUR_COST,
     SAMPLE,
     SYSTEMS,
     RepeatedUpdates,
@@ -26,7 +28,7 @@ from harness.arguments import parser_for, positive
 from harness.functions import Functions
 from harness.machine import environment, require_kernels
 from harness.native import Native
-from harness.results import DIRECTORY, TABLE_RESULTS, read_json, write_json
+from harness.results import DIRECTORY, EQUAL_COST_RESULTS, TABLE_RESULTS, read_json, write_json
 from reporting.pages import write_pages
 from suites.comparison.runner import limits
 from suites.paper.measure import Bench
@@ -55,9 +57,12 @@ def parse(arguments: Sequence[str] | None) -> Namespace:
         default=SAMPLE,
         help="run the largest function of each level (default), all in turns, or all together",
     )
+    add("--equal-cost", action="store_true", help="compare only our default, at its own cost")
     add("--anew", action="store_true", help="discard the saved rounds of this model")
-    add("--publish", action="store_true", help="update table.json and the pages")
+    add("--publish", action="store_true", help="update the results and the pages")
     options = parser.parse_args(arguments)
+    if options.equal_cost and (options.model not in NEAR_OUR_COST or options.mode != SAMPLE):
+        parser.error(f"--equal-cost takes no --mode, and one of {', '.join(NEAR_OUR_COST)}.")
     for size in options.memory:
         if not MIN_MIB <= size <= MAX_MIB:
             parser.error(f"--memory is {size}, but Lambda offers {MIN_MIB} to {MAX_MIB} MiB.")
@@ -70,7 +75,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     program = find_minio(options.minio)
     require_kernels()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    file = DIRECTORY / "begun" / f"paper-{options.model}.json"
+    kind = "equal-cost" if options.equal_cost else "paper"
+    file = DIRECTORY / "begun" / f"{kind}-{options.model}.json"
     model = MODELS[options.model]
     with (
         Native() as native,
@@ -85,10 +91,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         begin(file, surroundings, anew=options.anew)
         bench = Bench(store, native, functions, RepeatedUpdates(model.layout, CLIENTS))
         sweep = Sweep(bench, model, file, options.mode, options.repeats)
-        for system in options.systems:
-            sweep.measure(system, options.functions, options.memory)
+        if options.equal_cost:
+            sweep.measure_at_equal_cost(NEAR_OUR_COST[options.model])
+        else:
+            for system in options.systems:
+                sweep.measure(system, options.functions, options.memory)
     if options.publish:
-        publish(options.model, file)
+        publish(options.model, file, EQUAL_COST_RESULTS if options.equal_cost else TABLE_RESULTS)
     return 0
 
 
@@ -102,10 +111,10 @@ def begin(file: Path, surroundings: Mapping[str, str], *, anew: bool) -> None:
             raise SystemExit(f"{file} has rounds of another {key}. Restart with --anew.")
 
 
-def publish(model: str, file: Path) -> None:
+def publish(model: str, file: Path, results: Path) -> None:
     """Replace a model's published run, unless the pages would lose one of its systems."""
     run = read_json(file)
-    published = read_json(TABLE_RESULTS)
+    published = read_json(results)
     earlier = published.get(model, {}).get("rounds", ())
     needed = {"ours", "paper", *(saved["system"] for saved in earlier)}
     sampled = {saved["system"] for saved in run["rounds"] if saved["mode"] == SAMPLE}
@@ -114,5 +123,5 @@ def publish(model: str, file: Path) -> None:
             "The rounds are saved but not published, because the pages need more systems. "
             f"Add them with --systems {' '.join(missing)}, without --anew or --mode."
         )
-    write_json(TABLE_RESULTS, {**published, model: run})
+    write_json(results, {**published, model: run})
     write_pages()

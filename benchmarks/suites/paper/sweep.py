@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from statistics import median
 from typing import TYPE_CHECKING
 
@@ -11,12 +11,14 @@ from analysis.table_cells import (
     CLIENTS,
     DEFAULT_LIMIT,
     DEFAULT_MIB,
+    HEADLINE_ROUNDS,
     OURS,
     TREES,
     Cell,
     baseline_sizes,
     needed_mib,
 )
+from analysis.table_rows import at_equal_cost, rows_of
 from harness.functions import MB_PER_PROCESSOR
 from harness.results import read_json, write_json
 
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from analysis.table_cells import Model
+    from analysis.table_rows import Row
     from suites.paper.measure import Bench
 
 
@@ -48,6 +51,24 @@ class Sweep:
                     self._seconds(Cell(system, limit, size))
             else:
                 self._measure_baseline(system, limit, sizes)
+
+    def measure_at_equal_cost(self, settings: Sequence[tuple[int, int]]) -> None:
+        """Try the paper's algorithm with these functions and MiB, and repeat the compared cells."""
+        repeated = replace(self, repeats=max(self.repeats, HEADLINE_ROUNDS))
+        default = Cell("ours", DEFAULT_LIMIT, DEFAULT_MIB)
+        repeated._seconds(default)
+        for functions, memory_mib in settings:
+            self._seconds(Cell("paper", functions, memory_mib))
+        # Further rounds change a setting's medians, so that another may take its place.
+        while len((rival := self._rival(default)).times) < repeated.repeats:
+            repeated._seconds(rival.cell)
+
+    def _rival(self, default: Cell) -> Row:
+        run = read_json(self.file)
+        rounds = [saved for saved in run["rounds"] if saved["mode"] == self.mode]
+        rows = rows_of(self.model.layout, rounds, run["surroundings"]["release"])
+        (ours,) = (row for row in rows if row.cell == default)
+        return at_equal_cost([row for row in rows if row.cell.system == "paper"], ours)
 
     def _limits(self, system: str, requested: Sequence[int]) -> Sequence[int]:
         if system in TREES:

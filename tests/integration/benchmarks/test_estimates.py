@@ -67,8 +67,11 @@ def test_slowdowns_exclude_the_mean_and_count_each_pair():
 def test_sites_are_priced_with_their_parts_on_aws(table):
     parts = 9
     ranges = 22
+    small_reads = 4
     row = table["vgg16"].cheapest("ours")
-    assert row.clients_usd == pytest.approx(20 * ((parts + 3) * 0.005 + ranges * 0.0004))
+    assert row.clients_usd == pytest.approx(
+        20 * ((parts + 3) * 0.005 + (ranges + small_reads) * 0.0004)
+    )
 
 
 def test_table_measures_the_sizes_that_plan_recommends(table):

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 from analysis import table_rows
+from analysis.planned_rounds import PlannedRound
 from analysis.table_cells import IN_TURNS, MODELS, SAMPLE, Cell, RepeatedUpdates, baseline_sizes
 from harness import layouts
 from harness.backend import BUCKET, CallCost, critical_path
@@ -30,7 +31,7 @@ def sweep(tmp_path):
 
 def saved_round(model, cell, seconds, usd, mode=SAMPLE):
     """Return a round of which 1,000 cost ``usd``, including the clients' requests."""
-    puts = (usd - 1000 * table_rows.clients_usd(model, cell)) / 0.005
+    puts = (usd - 1000 * table_rows.clients_usd(MODELS[model].layout, cell)) / 0.005
     return {**cell._asdict(), "mode": mode, **asdict(Measurement(seconds, puts=puts))}
 
 
@@ -73,7 +74,7 @@ def test_sweep_gives_each_side_the_others_advantages(sweep):
     for system in ("ours", "paper"):
         sweep.measure(system, (), ())
     model = table_rows.models({"resnet18": read_json(sweep.file)})["resnet18"]
-    assert model.default.cell == Cell("ours", 16, 256)
+    assert model.at("ours", 16, 256)
     assert model.at("ours", 16, 1769)
     assert {1, 64} <= set(model.limits("paper"))
 
@@ -99,15 +100,15 @@ def test_memory_that_lambda_lacks_is_rejected(capsys):
     assert "--memory is 64" in capsys.readouterr().err
 
 
-def test_run_that_lacks_a_published_system_is_not_published(sweep, tmp_path, monkeypatch):
+def test_run_that_lacks_a_published_system_is_not_published(sweep, tmp_path):
     published = {"vgg16": {"rounds": [{"system": "lifl"}]}}
-    monkeypatch.setattr(main, "TABLE_RESULTS", tmp_path / "table.json")
-    write_json(main.TABLE_RESULTS, published)
+    results = tmp_path / "table.json"
+    write_json(results, published)
     sweep.bench.run.return_value = Measurement(1)
     sweep.measure("ours", [4], [256])
     with pytest.raises(SystemExit, match="--systems lifl paper,"):
-        main.publish("vgg16", sweep.file)
-    assert read_json(main.TABLE_RESULTS) == published
+        main.publish("vgg16", sweep.file, results)
+    assert read_json(results) == published
 
 
 def test_default_transfers_have_one_price_in_all_tables():
@@ -115,8 +116,8 @@ def test_default_transfers_have_one_price_in_all_tables():
     (run,) = read_json(MICRO_RESULTS / "site_requests.json")
     for name, counted in run["results"].items():
         row = table[name].cheapest("ours")
-        site = table_rows.transfer_requests(counted["default"])
-        assert table_rows.with_counted_requests(row, site).total_usd == pytest.approx(row.total_usd)
+        as_counted = table_rows.with_counted_requests(row, counted["default"])
+        assert as_counted.total_usd == pytest.approx(row.total_usd)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +145,7 @@ def test_counted_requests_replace_only_the_clients_cost():
 
 @pytest.mark.parametrize("cell", [Cell("paper", 4, 512), Cell("lifl", 1, 512)])
 def test_clients_of_a_baseline_write_and_read_each_object_once(cell):
-    usd = table_rows.clients_usd("vgg16", cell)
+    usd = table_rows.clients_usd(MODELS["vgg16"].layout, cell)
     assert usd == pytest.approx(20 * cell.limit * (0.005 + 0.0004) / 1000)
 
 
@@ -162,6 +163,40 @@ def test_baseline_is_matched_only_by_one_plain_round_in_both_time_and_cost():
     (unmatched,) = model.unmatched
     assert unmatched.cell == between
     assert model.closest(unmatched).cell.limit == 16
+
+
+@pytest.mark.parametrize(("our_usd", "functions"), [(4.0, 20), (4.8, 24), (1.0, 5)])
+def test_default_meets_the_fastest_setting_of_its_cost_or_else_the_cheapest(our_usd, functions):
+    model = analyzed(
+        "vgg16",
+        (Cell("ours", 128, 256), 3, our_usd),
+        (Cell("paper", 5, 404), 48, 2.2),
+        (Cell("paper", 20, 544), 11, 4.19),
+        (Cell("paper", 21, 544), 10, 4.21),
+        (Cell("paper", 24, 544), 9, 5.0),
+    )
+    assert model.rival.cell.limit == functions
+
+
+def test_headline_repeats_the_setting_that_is_best_after_its_repeats(sweep):
+    lucky, steady = Cell("paper", 2, 900), Cell("paper", 3, 640)
+    seconds = {lucky: iter([5, 30, 30]), steady: iter([10] * 3)}
+    sweep.bench.run.side_effect = lambda cell, _mode: Measurement(
+        next(seconds[cell]) if cell in seconds else 1
+    )
+    sweep.measure_at_equal_cost([lucky[1:], steady[1:]])
+    model = table_rows.models({"vgg16": read_json(sweep.file)})["vgg16"]
+    assert model.rival.cell == steady
+    assert len(model.rival.times) == len(model.default.times) == 3
+
+
+@pytest.mark.parametrize("name", ["resnet18", "vgg16", "gpt2-large", "5gb"])
+def test_headline_has_three_rounds_of_a_default_that_lambda_would_not_slice(name):
+    model = table_rows.models(read_json(main.EQUAL_COST_RESULTS))[name]
+    assert min(len(model.default.times), len(model.rival.times)) >= 3
+    planned = PlannedRound(model.layout, 20)
+    assert planned.shards == model.default.functions
+    assert "slices" not in planned._estimate
 
 
 def test_crossover_lies_between_the_models_on_either_side():
@@ -235,10 +270,11 @@ def test_our_sample_counts_the_coordinator_and_every_shard(bench):
     assert (sampled.gets, sampled.puts) == pytest.approx((whole.gets, whole.puts), abs=3)
 
 
-def test_sliced_round_takes_its_slowest_slice_and_join(store):
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_sliced_round_takes_its_slowest_slice_and_join(store, is_waiting):
     with Native() as native, Functions() as functions:
         bench = Bench(store, native, functions, RepeatedUpdates(layouts.small(1_000_000), 200))
-        measured = bench.run_sliced(Cell("ours", 2, 1769))
+        measured = bench.run_sliced(Cell("ours", 2, 1769), from_last_update=is_waiting)
     assert (measured.functions, measured.invocations) == (2, 3)
     assert measured.function_seconds < min(measured.seconds, measured.billed_seconds)
     assert measured.gets > 2 * 200

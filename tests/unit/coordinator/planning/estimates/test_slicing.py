@@ -93,12 +93,12 @@ def test_slice_has_more_connections_with_more_cpu(memory_mib, connections):
     ],
 )
 def test_estimate_promises_little_more_than_the_functions_deliver(case, size, updates, function):
-    (run,) = json.loads(MEASURED.read_text())
+    (run,) = (run for run in json.loads(MEASURED.read_text()) if run["options"]["part"] == case)
     estimate = estimate_of(size, updates, **function)
     share = estimate["seconds"] / estimate["without_slices"]["seconds"]
     # The measured rounds also read every header, which the estimate assumes done on arrival.
-    sliced = run["results"][case]["sliced"]["function_seconds"]
-    whole = run["results"][case]["whole"]["function_seconds"]
+    sliced = run["results"]["sliced"]["function_seconds"]
+    whole = run["results"]["whole"]["function_seconds"]
     assert 0.8 * sliced / whole < share < 0.5
 
 
