@@ -74,7 +74,7 @@ def test_mark_becomes_the_setting_and_is_not_stored(init, store, mark, options, 
 
 
 def test_classifier_that_is_saved_again_equals_the_stored_one(store, command):
-    store.put("s/0/model.safetensors", model())
+    store.put("s/0/model.safetensors", model(more=order_mark(list(SIZES), ORDER)))
     Path("first.safetensors").write_bytes(model(more=labels_mark({0: "bad", 1: "good"})))
     status, _, error = command(
         "init", "first.safetensors", f"s3://{store.name}/s/", "--clients", "1"

@@ -28,7 +28,7 @@ def promised_output(text):
 
 
 def test_readme_trial(tmp_path):
-    text, _ = (ROOT / "README.md").read_text().split("A [Hugging Face Trainer script]")
+    text, _ = (ROOT / "README.md").read_text().split("A script with the [Trainer")
     output = run_with_python(text, tmp_path)
     assert promised_output(text) in output
     assert "warning" not in output.lower()
