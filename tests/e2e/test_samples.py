@@ -79,8 +79,6 @@ class Shell:
             ",image.tag=TAG": f",image.tag={operator['tag']}",
             "REDUCER_IMAGE": reducer["repository"],
             "functions.image.digest=DIGEST": f"functions.image.tag={reducer['tag']}",
-            "accessKey=...": f"accessKey={store.keys[0]}",
-            "secretKey=...": f"secretKey={store.keys[1]}",
         }
 
     def run(self, script):
@@ -118,6 +116,7 @@ def test_readme_installs_the_operator_and_runs_a_round(shell, place, store, fede
     (table,) = [block for block in blocks("README.md", "text") if "digits-7" in block]
     changes = {README_ENDPOINT: store.endpoint, "bucket: federation": f"bucket: {federation.name}"}
     (tmp_path / "round.yaml").write_text(edited(resource, changes))
+    (tmp_path / "keys.env").write_text("accessKey={}\nsecretKey={}\n".format(*store.keys))
 
     shell.run(install + apply)
     variables = {"S3_ENDPOINT": store.endpoint, "BUCKET": federation.name}
