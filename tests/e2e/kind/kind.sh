@@ -29,6 +29,7 @@ SYSTEM=gradsharding-system
 FEDERATION=federation
 SERIES=handwriting
 MODEL_FILE=${MODEL_FILE:-$ROOT/kind-demo.safetensors}
+MINIO_URL=http://minio.storage.svc.cluster.local:9000
 MINIO_ROOT=minioadmin  # with which the tests create their own user and buckets
 PYTEST=${PYTEST:-$ROOT/.venv/bin/pytest}
 WAIT_SECONDS=${WAIT_SECONDS:-300}
@@ -324,7 +325,8 @@ try_sample() {
   image=$(installed_image)
   kubectl delete -n "$FEDERATION" agground/digits-7 job/digits-7-clients --ignore-not-found "$TIMEOUT"
   kubectl kustomize "$ROOT/crds/samples" |
-    sed -e "s|image: gradsharding-operator:.*|image: $image|" -e "s|: digits/7/|: $(date +%Y%m%d-%H%M%S)/digits/7/|" |
+    sed -e "s|image: gradsharding-operator:.*|image: $image|" -e "s|: digits/7/|: $(date +%Y%m%d-%H%M%S)/digits/7/|" \
+      -e "s|http://[^ ]*\.storage\.svc[^ ]*|$MINIO_URL|" |
     kubectl apply -n "$FEDERATION" -f -
   kubectl wait -n "$FEDERATION" --for=condition=Succeeded "$TIMEOUT" agground/digits-7
   kubectl logs -n "$FEDERATION" job/digits-7-clients

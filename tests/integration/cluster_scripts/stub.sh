@@ -34,6 +34,7 @@ case "$program $*" in
   "kubectl get "*" deployment/"*) echo localhost:5000/operator:123 ;;
   "kubectl get "*" aggseries/"*) echo "${STUB_SERIES:-True|Finished|4|3/3|0.875}" ;;
   "kubectl get "*" agground/"*) echo "${STUB_SHARDS:-4}" ;;
+  "kubectl kustomize "*) cat "$2/round.yaml" ;;
   "kubectl exec"*) echo "the model" ;;
   "kubectl apply"*" -k "*) cat "${!#}/kustomization.yaml" >>"$STUB_STATE/applied" ;;
   "kubectl apply"*"-f -") cat >>"$STUB_STATE/applied" ;;

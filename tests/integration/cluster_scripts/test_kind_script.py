@@ -32,7 +32,7 @@ def checkout(tmp_path):
         "tests/e2e/ballast",
         "tests/e2e/custom_method",
         "examples/custom_methods",
-        "crds/samples/federation",
+        "crds/samples",
     ):
         shutil.copytree(ROOT / folder, root / folder)
     for name in SOURCES:
@@ -184,6 +184,14 @@ def test_sample_uses_the_user_with_the_policy(machine, run):
     assert f"ACCESS_KEY, value: {user}}}" in applied
     assert f"SECRET_KEY, value: {secret}}}" in applied
     assert f"MINIO_ROOT_USER, value: {user}}}" not in applied
+
+
+@pytest.mark.parametrize("step", ["try_sample", "try_federation"])
+def test_samples_use_the_installed_store(machine, run, step):
+    run(step)
+    applied = (machine.folder / "applied").read_text()
+    endpoints = set(re.findall(r"http://\S+", applied))
+    assert endpoints == {"http://minio.storage.svc.cluster.local:9000"}
 
 
 def test_federation_uses_the_installed_image_and_a_new_folder(machine, run, checkout):
