@@ -319,6 +319,7 @@ install_chart() {
 }
 
 # The round and its Job are immutable and outputs are never overwritten, so each run replaces both and uses new keys.
+# The sample names a store that users supply, so its address is replaced with MinIO's.
 try_sample() {
   local image shards
   connect
