@@ -3,7 +3,7 @@
 from compatibility.superset import breaks
 
 # Parts of the reported lines. A user who meets one finds it in the changelog's upgrade steps.
-ANNOUNCED = (".function.maxConcurrency/default: removed",)
+ANNOUNCED = ()
 
 
 def unannounced_breaks(released, current):
