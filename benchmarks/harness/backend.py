@@ -84,7 +84,7 @@ class Backend(Protocol):
         """Return the platform for which rounds are planned."""
 
     def bucket(self, endpoint: str | None = None) -> S3Bucket:
-        """Connect to the bucket through ``endpoint``, by default the coordinator's."""
+        """Connect to the bucket through ``endpoint``, by default the store's own."""
 
     def program(
         self, name: str, job: Mapping[str, Any], memory_mib: int, level: int = 0
@@ -122,6 +122,10 @@ class LocalBackend:
         keys = static(server.access_key, server.secret_key)
         endpoint = endpoint or server.endpoint
         return S3Bucket.connect(endpoint, self.bucket_name, server.region, keys, self.ca(endpoint))
+
+    def coordinators_bucket(self) -> S3Bucket:
+        """Connect to the bucket as GradsSharding's coordinator, with any limits of the store."""
+        return self.bucket(self.pool.coordinator)
 
     def ca(self, endpoint: str) -> str | None:
         """Return the CA certificate for an HTTPS endpoint."""

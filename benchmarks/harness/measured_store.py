@@ -15,10 +15,16 @@ import time
 import urllib.request
 from dataclasses import dataclass
 from itertools import islice
+from math import inf
 from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, NamedTuple
 
+from gradsharding._coordinator.planning.sizing.cheapest import (
+    CONNECTION_RATE,
+    FUNCTION_RATE,
+    REQUEST_SECONDS,
+)
 from gradsharding._shared.store.embedded import EmbeddedStore, find_weed
 from gradsharding._shared.store.embedded.seaweedfs import is_free
 
@@ -155,10 +161,14 @@ def write_certificate(certificate: Path, key: Path) -> None:
 
 
 class EndpointPool:
-    """The store endpoints for functions: one shared endpoint, or a rate-limited one per function."""
+    """The store endpoints for functions: one shared endpoint, or a rate-limited one per function.
 
-    def __init__(self, endpoints: list[str], shared: bool) -> None:
+    ``coordinator`` is the endpoint of GradsSharding's coordinator, if it is not the store's own.
+    """
+
+    def __init__(self, endpoints: list[str], shared: bool, coordinator: str | None = None) -> None:
         self._shared = shared
+        self.coordinator = coordinator
         self.endpoints = endpoints
         self._free: SimpleQueue[str] = SimpleQueue()
         for endpoint in endpoints:
@@ -178,16 +188,22 @@ class EndpointPool:
 
 
 @contextlib.contextmanager
-def limited(
-    store: MeasuredStore, native: Native, count: int, bytes_per_second: float
-) -> Iterator[EndpointPool]:
-    """Start ``count`` TLS endpoints, each rate-limited per direction across its connections."""
+def limited(store: MeasuredStore, native: Native, count: int) -> Iterator[EndpointPool]:
+    """Start TLS endpoints for ``count`` functions and the coordinator, as slow as ``plan`` assumes."""
+
+    def start(link_rate: float) -> str:
+        proxy = native.throttled(
+            "127.0.0.1",
+            store.https_port,
+            link_rate,
+            connection_rate=CONNECTION_RATE,
+            latency=REQUEST_SECONDS,
+        )
+        return stack.enter_context(proxy).replace("http:", "https:")
+
     with contextlib.ExitStack() as stack:
-        endpoints = []
-        for _ in range(count):
-            proxy = native.throttled("127.0.0.1", store.https_port, bytes_per_second, shared=True)
-            endpoints.append(stack.enter_context(proxy).replace("http:", "https:"))
-        yield EndpointPool(endpoints, shared=False)
+        endpoints = [start(FUNCTION_RATE) for _ in range(count)]
+        yield EndpointPool(endpoints, shared=False, coordinator=start(inf))
 
 
 def _program(name: str) -> str:

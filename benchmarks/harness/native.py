@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import tempfile
 from contextlib import contextmanager
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -46,7 +47,16 @@ class Native:
             )
         source = Path(__file__).with_name(f"{name}.c")
         program = Path(self._folder.name, name)
-        command = [compiler, "-O2", "-Wall", "-pthread", "-o", str(program), str(source)]
+        command = [
+            compiler,
+            "-std=gnu23",
+            "-O2",
+            "-Wall",
+            "-pthread",
+            "-o",
+            str(program),
+            str(source),
+        ]
         if subprocess.run([*command, *libraries], check=False).returncode:
             raise SystemExit(
                 f"Cannot compile {source.name}. It needs the headers that it includes."
@@ -65,14 +75,24 @@ class Native:
 
     @contextmanager
     def throttled(
-        self, host: str, port: int, bytes_per_second: float, *, shared: bool = False
+        self,
+        host: str,
+        port: int,
+        link_rate: float,
+        *,
+        connection_rate: float = inf,
+        latency: float = 0.0,
     ) -> Iterator[str]:
-        """Yield the URL of a proxy to ``host:port`` that limits each connection in both directions.
+        """Yield the URL of a proxy to ``host:port``.
 
-        With ``shared``, the limit applies to all connections together.
+        The rates are bytes per second in each direction, for all connections together and for each
+        one. The ``latency`` delays each response over TLS.
         """
-        command = [str(self._throttle), host, str(port), str(bytes_per_second)]
-        command += ["shared"] * shared
+        command = [
+            str(self._throttle),
+            host,
+            *map(str, (port, link_rate, connection_rate, latency)),
+        ]
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as proxy:
             try:
                 assert proxy.stdout is not None

@@ -1,9 +1,10 @@
-/* A TCP proxy that gives every connection the same limited rate, as an object store in a cloud does.
+/* A TCP proxy with the limits of a function's link and of an object store in a cloud.
  *
- *   throttle HOST PORT BYTES_PER_SECOND [shared]
+ *   throttle HOST PORT LINK_RATE CONNECTION_RATE LATENCY
  *
- * Listens on a free port of 127.0.0.1 and prints it. Each direction of each connection has a token bucket of its own;
- * with `shared` all connections have one for each direction, as a function in a cloud does.
+ * Listens on a free port of 127.0.0.1 and prints it. The rates are bytes per second in each direction, for all
+ * connections together and for each one, and may be `inf`. A response begins LATENCY seconds after the end of its
+ * request, or later if the real store takes longer.
  * Two threads per connection move pages with splice(2), so that the proxy adds little CPU load.
  * Runs until it is killed, or until its standard input is closed: it cannot outlive the process that started it.
  */
@@ -18,34 +19,38 @@
 #include <stdatomic.h>
 #include <stdio.h>
 #include <stdlib.h>
-#include <string.h>
 #include <sys/socket.h>
 #include <time.h>
 #include <unistd.h>
 
 enum { CHUNK = 256 * 1024 }; /* bytes moved per clock check; also the token bucket's capacity */
 
-static double rate;
+/* TLS 1.3's Finished message takes up to 80 bytes, and any signed request far more. */
+enum { SHORTEST_REQUEST = 100 };
+
+static double latency, connection_rate;
 static struct addrinfo *upstream;
 
 typedef struct {
     int client, server;
     atomic_int users; /* threads still running; the last one closes the sockets */
+    _Atomic double response_due; /* in the past unless a request has just been forwarded */
 } Pair;
 
 /* `free_at` is when all tokens taken so far will have been earned: a bucket of one chunk, kept as a time. */
 typedef struct {
     pthread_mutex_t lock;
-    double free_at;
+    double rate, free_at;
 } Bucket;
 
-static int is_shared;
-static Bucket shared[2] = {{PTHREAD_MUTEX_INITIALIZER, 0}, {PTHREAD_MUTEX_INITIALIZER, 0}};
+enum { TO_STORE, FROM_STORE };
+
+static Bucket link_buckets[2] = {{.lock = PTHREAD_MUTEX_INITIALIZER}, {.lock = PTHREAD_MUTEX_INITIALIZER}};
 
 typedef struct {
     Pair *pair;
     int from, to;
-    int way; /* 0: to the store, 1: back */
+    int way;
 } Direction;
 
 static void die(const char *what) {
@@ -60,6 +65,7 @@ static double now(void) {
 }
 
 static void sleep_until(double when) {
+    if (when <= now()) return;
     struct timespec t = {.tv_sec = (time_t)when, .tv_nsec = (long)((when - (time_t)when) * 1e9)};
     while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &t, NULL) == EINTR) {}
 }
@@ -67,8 +73,8 @@ static void sleep_until(double when) {
 /* Take tokens and return the time at which the bytes may be forwarded. */
 static double take(Bucket *bucket, double bytes, double t) {
     pthread_mutex_lock(&bucket->lock);
-    if (bucket->free_at < t - CHUNK / rate) bucket->free_at = t - CHUNK / rate;
-    double free_at = bucket->free_at += bytes / rate;
+    if (bucket->free_at < t - CHUNK / bucket->rate) bucket->free_at = t - CHUNK / bucket->rate;
+    double free_at = bucket->free_at += bytes / bucket->rate;
     pthread_mutex_unlock(&bucket->lock);
     return free_at;
 }
@@ -79,13 +85,18 @@ static void *forward(void *argument) {
     int pipe_fd[2];
     if (pipe2(pipe_fd, O_CLOEXEC)) die("pipe");
     fcntl(pipe_fd[1], F_SETPIPE_SZ, CHUNK);
-    Bucket own = {PTHREAD_MUTEX_INITIALIZER, now()}, *bucket = is_shared ? &shared[direction.way] : &own;
-    for (;;) {
+    Bucket own = {PTHREAD_MUTEX_INITIALIZER, connection_rate, now()};
+    for (bool is_hello = true;; is_hello = false) {
         ssize_t got = splice(direction.from, NULL, pipe_fd[1], NULL, CHUNK, SPLICE_F_MOVE);
         if (got < 0 && errno == EINTR) continue;
         if (got <= 0) break;
-        double t = now(), free_at = take(bucket, got, t);
-        if (free_at > t) sleep_until(free_at);
+        if (direction.way == FROM_STORE) sleep_until(direction.pair->response_due);
+        double t = now(), link_free_at = take(&link_buckets[direction.way], got, t);
+        sleep_until(take(&own, got, t));
+        sleep_until(link_free_at);
+        /* Within a region, a handshake takes about a millisecond: the latency is the store's work on a request. */
+        if (direction.way == TO_STORE && !is_hello && got >= SHORTEST_REQUEST)
+            direction.pair->response_due = now() + latency;
         while (got > 0) {
             ssize_t sent = splice(pipe_fd[0], NULL, direction.to, NULL, got, SPLICE_F_MOVE);
             if (sent < 0 && errno == EINTR) continue;
@@ -127,29 +138,30 @@ static void *accept_all(void *argument) {
         }
         setsockopt(client, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
         setsockopt(server, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
-        if (is_shared) {
-            /* Hundreds of autotuned buffers would exhaust the kernel's TCP memory, and stall every connection. */
-            int buffer = 2 * CHUNK;
-            setsockopt(server, SOL_SOCKET, SO_RCVBUF, &buffer, sizeof buffer);
-            setsockopt(client, SOL_SOCKET, SO_SNDBUF, &buffer, sizeof buffer);
-        }
+        /* Hundreds of autotuned buffers would exhaust the kernel's TCP memory, and stall every connection. */
+        int buffer = 2 * CHUNK;
+        setsockopt(server, SOL_SOCKET, SO_RCVBUF, &buffer, sizeof buffer);
+        setsockopt(client, SOL_SOCKET, SO_SNDBUF, &buffer, sizeof buffer);
         Pair *pair = malloc(sizeof *pair);
         if (!pair) die("malloc");
         pair->client = client, pair->server = server;
         atomic_init(&pair->users, 2);
-        start_forward(pair, client, server, 0);
-        start_forward(pair, server, client, 1);
+        atomic_init(&pair->response_due, 0);
+        start_forward(pair, client, server, TO_STORE);
+        start_forward(pair, server, client, FROM_STORE);
     }
     return NULL;
 }
 
 int main(int argc, char **argv) {
     struct addrinfo hints = {.ai_socktype = SOCK_STREAM};
-    is_shared = argc == 5 && !strcmp(argv[4], "shared");
-    if (argc != 4 + is_shared || (rate = atof(argv[3])) <= 0) {
-        fputs("usage: throttle HOST PORT BYTES_PER_SECOND [shared]\n", stderr);
+    if (argc != 6 || atof(argv[3]) <= 0 || atof(argv[4]) <= 0) {
+        fputs("usage: throttle HOST PORT LINK_RATE CONNECTION_RATE LATENCY\n", stderr);
         return 2;
     }
+    link_buckets[TO_STORE].rate = link_buckets[FROM_STORE].rate = atof(argv[3]);
+    connection_rate = atof(argv[4]);
+    latency = atof(argv[5]);
     signal(SIGPIPE, SIG_IGN);
     if (getaddrinfo(argv[1], argv[2], &hints, &upstream)) die("getaddrinfo");
 

@@ -17,6 +17,11 @@ from harness.results import MEMORY_CAP, TIMING_MARKER, UPLOAD, Trial
 from harness.updates import TOLERANCE, download
 from suites.comparison.experiments import GARBAGE_BYTES
 
+from gradsharding._coordinator.planning.sizing.cheapest import (
+    CONNECTION_RATE,
+    FUNCTION_RATE,
+    REQUEST_SECONDS,
+)
 from gradsharding._shared.store.preflight import preflight
 
 if TYPE_CHECKING:
@@ -27,9 +32,6 @@ if TYPE_CHECKING:
     from harness.results import ResultFile
     from harness.updates import Workload
     from suites.comparison.experiments import Experiment
-
-LAMBDA_BYTES_PER_SECOND = 75e6
-"""Bandwidth of one function, across all of its connections."""
 
 PROXIES = 20
 """Rate-limiting proxies, and thus the maximum number of concurrent functions."""
@@ -73,7 +75,7 @@ class Bench:
     def backend(self, limited: bool) -> Iterator[LocalBackend]:
         """Yield a backend with or without Lambda's limits."""
         endpoints = (
-            measured_store.limited(self._store, self._native, PROXIES, LAMBDA_BYTES_PER_SECOND)
+            measured_store.limited(self._store, self._native, PROXIES)
             if limited
             else contextlib.nullcontext(
                 measured_store.EndpointPool([self._store.server.endpoint], shared=True)
@@ -100,7 +102,7 @@ class Bench:
         )
         if is_ours:
             # A coordinator checks a store once, not in every round.
-            preflight(bucket, "out/")
+            preflight(backend.coordinators_bucket(), "out/")
         with prepared as ready:
             before = self._store.traffic(BUCKET)
             load, store_before = os.getloadavg()[0], self._store.cpu_seconds()
@@ -188,7 +190,9 @@ def find_smallest_cap(
 def limits(functions: Functions) -> str:
     """Describe the limits for the result file. Resuming a run compares this text, so it must stay stable."""
     return (
-        f"{functions.enforced}; in the Lambda set {LAMBDA_BYTES_PER_SECOND / 1e6:.0f} MB/s for each "
-        "function over TLS, and a processor share of its memory / 1,769 MiB once it has loaded its code, "
+        f"{functions.enforced}; in the Lambda set {FUNCTION_RATE / 1e6:.0f} MB/s for each "
+        f"function over TLS, {CONNECTION_RATE / 1e6:.0f} MB/s for each connection, "
+        f"{REQUEST_SECONDS * 1000:.0f} ms to the first byte, "
+        "and a processor share of its memory / 1,769 MiB once it has loaded its code, "
         f"a whole one before, as far as those of the machine go round; a call is {TIMING_MARKER}"
     )

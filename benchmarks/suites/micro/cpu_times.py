@@ -25,7 +25,6 @@ from harness.layouts import Layout
 from harness.machine import require_kernels
 from harness.measured_store import limited
 from harness.native import Native
-from suites.comparison.runner import LAMBDA_BYTES_PER_SECOND
 from suites.micro.recording import add_output_option, record, save
 from suites.paper.store import running
 
@@ -65,7 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         Functions() as functions,
         tempfile.TemporaryDirectory(prefix="gradsharding-cpu-") as folder,
         running(program, Path(folder)) as store,
-        limited(store, native, 1, LAMBDA_BYTES_PER_SECOND) as pool,
+        limited(store, native, 1) as pool,
     ):
         if functions.quota_folder is None:
             raise SystemExit("This benchmark needs permission to create CPU cgroups (cgroup v1).")

@@ -18,7 +18,7 @@ from baselines.ours import MeasuredPlatform
 from harness.functions import MIB
 from harness.updates import URL_LIFETIME
 
-from gradsharding_reducer.task import Outcome, PartResult
+from gradsharding_reducer.task import Outcome, PartResult, Runtime
 from gradsharding_reducer.task.record_checksum import with_checksum
 
 if TYPE_CHECKING:
@@ -104,7 +104,11 @@ class SampledPlatform(MeasuredPlatform):
     def _upload_placeholders(self, computed: ReduceResult) -> None:
         """Block the event loop, so that the coordinator starts nothing while the clock stops."""
         started = time.monotonic()
-        others = [task for task in self._tasks.values() if task.shard != computed.shard]
+        others = [
+            self._unlimited_task(task)
+            for task in self._tasks.values()
+            if task.shard != computed.shard
+        ]
         with (
             urllib3.PoolManager(maxsize=_UPLOADERS) as http,
             ThreadPoolExecutor(_UPLOADERS) as pool,
@@ -136,5 +140,6 @@ def _placeholder(
             parts.append(PartResult(part.output, part.number, size, etag, sha256="0" * 64))
     parts.sort(key=lambda part: (part.number, part.output))
     result = replace(computed, shard=task.shard, outcome=Outcome.DONE, parts=tuple(parts))
-    http.request("PUT", task.record_url, body=with_checksum(result.to_json()))
+    record = replace(result, runtime=Runtime())  # only the platform's response has it
+    http.request("PUT", task.record_url, body=with_checksum(record.to_json()))
     return result

@@ -76,6 +76,6 @@ class SlicedPlatform(MeasuredPlatform):
         """Invoke in a turn of its own, whose time counts as queueing."""
         async with self._slots:
             started = time.monotonic()
-            result = await self._unlimited.invoke(task, attempt)
+            result = await self._unlimited.invoke(self._unlimited_task(task), attempt)
             self._timestamps += started, time.monotonic()
             return result

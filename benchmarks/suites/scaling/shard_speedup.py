@@ -102,9 +102,7 @@ def measure(backend: LocalBackend, shards: int, clients: int, rate: int) -> dict
     warm = ReducerPool(idle_seconds=2 * TIMEOUT_SECONDS)  # most wait out the one-shard round
     with Native() as native, contextlib.ExitStack() as proxies, warm as reducers:
         endpoints = [
-            proxies.enter_context(
-                native.throttled(store.hostname, store.port, rate * 1e6, shared=True)
-            )
+            proxies.enter_context(native.throttled(store.hostname, store.port, rate * 1e6))
             for _ in range(shards)
         ]
         limited = replace(backend, pool=EndpointPool(endpoints, shared=False))
