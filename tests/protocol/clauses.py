@@ -23,6 +23,7 @@ class Clause(Enum):
     UPLOADS_ARE_SWEPT = auto()
     UPLOADS_OF_OTHERS_ARE_SPARED = auto()
     PLANS_ARE_CLEARED = auto()
+    OUTPUT_IS_READ_AGAIN = auto()
 
     PARTS_OF_ALL_OUTPUTS_ARE_RECORDED = auto()
     PARTS_ARE_HELD_AGAINST_THE_STORE = auto()

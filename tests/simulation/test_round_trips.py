@@ -16,7 +16,7 @@ from gradsharding._coordinator.rounds.state.timing import Timing
 
 ACCESS = {"invited": {"members": members("ab")}, "credentials": {}}
 
-ROUND = {"plan": 8, "reduce": 3, "commit": 7, "cleanup": 0}
+ROUND = {"plan": 6, "reduce": 3, "commit": 7, "cleanup": 0}
 OPEN = {
     ("run", "invited"): 7,
     ("run", "credentials"): 4,

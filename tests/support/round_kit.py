@@ -200,7 +200,8 @@ class Clock:
 def make_round(bucket, uid="uid-1", clock=None, **options):
     clock = clock or Clock()
     changes = options.pop("spec", None) or spec()
-    options.setdefault("tuning", Tuning(min_part=bucket.store.min_part))  # what the store takes
+    if "tuning" not in options:
+        options["tuning"] = Tuning(min_part=bucket.store.min_part)  # what the store takes
     options.setdefault("timing", SOON)
     if "started" not in options:
         options["started"] = clock.now

@@ -5,6 +5,7 @@ import threading
 import pytest
 from support.inline_platform import InlinePlatform
 from support.round_kit import AT_ONCE, OUTPUT, make_round, run, spec, tensors, upload
+from support.waves import PATIENCE, Waves
 
 from gradsharding._coordinator.planning.estimates.cost import (
     BEFORE,
@@ -12,10 +13,8 @@ from gradsharding._coordinator.planning.estimates.cost import (
     MEASURING,
     MEASURING_WAVES,
     ROUND,
-    ROUND_WAVES,
     SHARD,
     VECTOR,
-    VECTOR_WAVES,
     Requests,
     total,
 )
@@ -23,9 +22,6 @@ from gradsharding._coordinator.rounds.state.step import Calls
 from gradsharding._coordinator.rounds.state.timing import Timing
 from gradsharding._shared.parallel import MAX_AT_ONCE, read_each
 from gradsharding.api.members import Member
-
-PATIENCE = 20
-"""Seconds after which a request that should have been concurrent counts as missing."""
 
 
 def test_reads_overlap_and_keep_their_order():
@@ -75,75 +71,44 @@ def test_no_read_starts_after_an_error():
     assert started == [1, 0]
 
 
-class Waves:
-    """A store hook that holds the coordinator's requests until their expected wave is complete.
-
-    A coordinator that sends a wave's requests one after another never completes it.
-    """
-
-    def __init__(self, expected):
-        self.expected = [sorted(wave.split()) for wave in expected.split(",")]
-        self.seen, self._held = [], []
-        self._released = threading.Condition()
-
-    def __call__(self, op, _key):
-        if op.startswith("http"):  # a reducer's request
-            return
-        with self._released:
-            number = len(self.seen)
-            self._held.append(op)
-            if len(self._held) == len(self.expected[number]):
-                self.seen.append(sorted(self._held))
-                self._held = []
-                self._released.notify_all()
-            is_complete = self._released.wait_for(lambda: len(self.seen) > number, PATIENCE)
-            assert is_complete, f"wave {number} is {self._held}, not {self.expected[number]}"
-
-    def requests(self):
-        ops = [op for wave in self.seen for op in wave if op != "delete"]
-        gets = sum(op in ("get", "stat", "read", "read_first") for op in ops)
-        return gets, len(ops) - gets
-
-
 HEADERS = "read_first " * 5
 SAMPLES = "read " * 5
 MEAN = f"""
     get list, stat, list, {HEADERS}, {SAMPLES}, create_upload, put_new,
-    list, stat put,
-    list, stat, put_new,
+    list stat put,
+    list stat, put_new,
     stat, complete_upload,
     stat get get, put put,
     list list_uploads, delete, delete"""
 KRUM = f"""
     get list, stat, list, {HEADERS}, put_new,
-    list, stat,
-    list, stat get, put_new,
+    list stat,
+    list stat, get, put_new,
     stat, stat, stat, create_upload, put_new,
-    list, stat put,
-    list, stat, put_new,
+    list stat put,
+    list stat, put_new,
     stat, complete_upload,
     stat get get, put put,
     list list_uploads, delete, delete"""
 MOMENTUM = f"""
     get list, stat, stat, read, list, read, {HEADERS}, {SAMPLES},
-    stat, create_upload, create_upload, put_new,
-    list, stat put, put,
-    list, stat, put_new,
-    stat, stat, stat, list_parts list_parts, complete_upload,
-    stat, stat, read, stat, read, complete_upload,
+    stat, create_upload create_upload, put_new,
+    list stat put put,
+    list stat, put_new,
+    stat, stat, list_parts list_parts, complete_upload,
+    stat, stat, complete_upload,
     stat get get, stat, put put,
     list list_uploads list_uploads, delete, delete"""
 """The waves of each round, with one line per reconciliation."""
 
 
 @pytest.mark.parametrize(
-    ("changes", "expected", "more_waves", "more_requests"),
+    ("changes", "expected", "more_requests"),
     [
-        pytest.param({}, MEAN, 1, [Requests(5, 0)], id="FedAvg"),
+        pytest.param({}, MEAN, [Requests(5, 0)], id="FedAvg"),
         pytest.param(
             {"aggregation": {"method": "Krum", "weighting": "Uniform", "byzantine": 1}},
             KRUM,
-            MEASURING_WAVES,
             [MEASURING, SHARD],
             id="Krum",
         ),
@@ -153,13 +118,12 @@ MOMENTUM = f"""
                 "output_statePrefix": "state/",
             },
             MOMENTUM,
-            VECTOR_WAVES + BEFORE.gets + 2,
             [VECTOR, BEFORE, Requests(6, 0)],
             id="FedAvgM",
         ),
     ],
 )
-def test_critical_path_matches_cost_model(bucket, changes, expected, more_waves, more_requests):
+def test_waves_have_the_requests_of_the_cost_model(bucket, changes, expected, more_requests):
     for i in range(5):
         upload(bucket, f"{i}.safetensors", tensors(i))
     upload(bucket, "base.safetensors", tensors(9), prefix="")
@@ -169,12 +133,17 @@ def test_critical_path_matches_cost_model(bucket, changes, expected, more_waves,
     round_.prepare_rerun()
     assert run(round_, InlinePlatform(bucket.origin), pauses=AT_ONCE).reason == "Succeeded"
     assert waves.seen == waves.expected
-    assert len(waves.seen) == ROUND_WAVES + more_waves
     shared_view = Requests(0, 1)
     counted = [(1, one) for one in (ROUND, shared_view, *more_requests)]
     gets, puts = total((5, CLIENT), *counted)
     # VECTOR is an average: each vector is also checked before every later one is completed.
-    assert waves.requests() == (gets - 2 * (VECTOR in more_requests), puts)
+    assert waves.requests() == (gets - (VECTOR in more_requests), puts)
+
+
+def test_cost_model_counts_the_waves_of_a_measuring_pass():
+    samples = 1  # Krum needs none
+    configuration = 1  # of the function, which is checked for each plan
+    assert KRUM.count(",") - MEAN.count(",") + samples + configuration == MEASURING_WAVES
 
 
 def waiting_round(bucket, **changes):
@@ -192,11 +161,11 @@ def waiting_round(bucket, **changes):
     return round_
 
 
-def test_waiting_round_plans_in_eight_waves_and_commits_in_seven(bucket, platform):
+def test_waiting_round_plans_in_seven_waves_and_commits_in_six(bucket, platform):
     round_ = waiting_round(bucket)
     upload(bucket, "1.safetensors", tensors(1))
-    planning = "stat, list list, stat read_first, read, create_upload, put_new, list, stat put"
-    committing = "list, stat, put_new, stat, complete_upload, stat get get, put"
+    planning = "stat, list list stat, read_first, read, create_upload, put_new, list stat put"
+    committing = "list stat, put_new, stat, complete_upload, stat get get, put"
     bucket.store.before = waves = Waves(f"{planning}, {committing}")
     assert round_.collection.peek()
     assert run(round_, platform, pauses=AT_ONCE).reason == "Succeeded"

@@ -103,17 +103,15 @@ def aws_rates(platform: Capabilities, cpu: CpuTimes = XEON) -> Rates:
     )
 
 
-ROUND_WAVES = 18
+ROUND_WAVES = 14
 MEASURING_WAVES = 9
-VECTOR_WAVES = 13
-"""The coordinator's critical path, in sequential waves of concurrent requests: per round, per
-measuring pass, and per state vector or output file. A test counts them. They omit the wave that
-samples the updates, because it would change the shard counts of existing rounds."""
+VECTOR_WAVES = 5
+"""The coordinator's requests in a row from the last update to the manifest: per round, per
+measuring pass, and per state vector or output file. Tests count them."""
 
-SERIES_WAVES = 27
+SERIES_WAVES = 26
 """Replaces ``ROUND_WAVES`` in a series: from the last update until an invited site holds the
-next model, under the operator. The round is already open, and its cleanup comes later. The
-simulation counts them."""
+next model, under the operator. The simulation counts them."""
 
 SHARD_SECONDS = 0.003
 """The coordinator's assumed time per shard, to sign and send its task and to check its record."""
@@ -207,7 +205,7 @@ class Work:
 class Effort:
     """The estimated resource use of a round with functions of ``memory_mib``.
 
-    ``seconds`` is the wall time from the last update to the round's end. In a series, it lasts until
+    ``seconds`` is the wall time from the last update to the manifest. In a series, it lasts until
     a site holds the next model, without the time that the bytes take on the site's own link.
     ``billed_seconds`` is the sum over all invocations. ``gets`` and ``puts`` count store requests,
     and ``input_gets`` those of the ``gets`` with which whole shards read their inputs.
@@ -473,7 +471,7 @@ ROUND = Requests(8, 12)
 MEASURING = Requests(5, 4)
 """Operator requests per revision before the last, such as a measurement pass."""
 
-VECTOR = Requests(11, 6)
+VECTOR = Requests(6, 6)
 """Operator requests per state vector or patch, each completed and checked like the model."""
 
 FILE = Requests(8, 6)
@@ -526,7 +524,7 @@ def repeated_checks(companions: int) -> Requests:
     The outputs are completed one by one, and all are checked again after each. ``VECTOR`` includes
     those checks for up to two.
     """
-    return Requests(3 * companions * max(0, companions - 2), 0)
+    return Requests(companions * max(0, companions - 2), 0)
 
 
 def of_readers(readers: int, size: int, files: int = 0, patch_bytes: int = 0) -> int:
