@@ -9,7 +9,7 @@ from support.inline_platform import InlinePlatform
 from support.round_kit import manifest, spec, tensors, upload
 from support.sliced_rounds import ON_LAMBDA, BilledPlatform
 
-from gradsharding._coordinator.execution.functions import for_platform
+from gradsharding._coordinator.execution.functions import with_default_concurrency
 from gradsharding._coordinator.planning.sizing.tuning import Tuning
 from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
 from gradsharding._coordinator.platforms.local.platform import LocalPlatform
@@ -35,7 +35,7 @@ def limit(platform, store, flag=None, **function):
     """Open the store as `run --endpoint FLAG` does, which sends no request."""
     wanted = spec(store=store, function=UNSET | function)
     updates, _ = open_buckets(wanted, None, flag)
-    resolved = for_platform(wanted, updates, platform)
+    resolved = with_default_concurrency(wanted, updates, platform.capabilities)
     assert resolved.digest() == wanted.digest()
     assert resolved.to_manifest() == wanted.to_manifest()
     return resolved.function.concurrency

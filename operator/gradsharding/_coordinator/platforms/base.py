@@ -270,13 +270,10 @@ class PacksTasks(Protocol):
 class ObservesQuota(Protocol):
     """A platform whose account may admit fewer functions than a round would use by default."""
 
-    @property
-    def known_quota(self) -> int | None:
-        """The number of functions beyond which the runner has recently been throttled, if any."""
-        ...
+    async def probe_quota(self, count: int) -> int | None:
+        """Return the number of functions that the account admits now, or None if it has room.
 
-    async def probe_quota(self, count: int) -> None:
-        """Find out whether the quota is too low, unless that is known. It follows ``prepare``.
+        It follows ``prepare``.
 
         Args:
             count: The number of functions that the round would run at once.

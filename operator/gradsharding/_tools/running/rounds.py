@@ -8,7 +8,11 @@ from dataclasses import replace
 from typing import Any
 
 from gradsharding._coordinator.execution.driver import RoundDriver, Watch
-from gradsharding._coordinator.execution.functions import CaPem, for_platform, function_spec
+from gradsharding._coordinator.execution.functions import (
+    CaPem,
+    function_spec,
+    with_default_concurrency,
+)
 from gradsharding._coordinator.execution.store_retries import retry_until_reachable
 from gradsharding._coordinator.planning.sizing.tuning import DEFAULT, Tuning
 from gradsharding._coordinator.platforms.base import Platform, StartsEarly
@@ -188,7 +192,7 @@ async def run_on_platform(
     """
     if spec.suspend:
         raise ResourceError("spec.suspend is true: set it to false to start the round")
-    spec = for_platform(spec, updates, platform)
+    spec = with_default_concurrency(spec, updates, platform.capabilities)
     options = RoundOptions(
         started=time.time() if opened is None else opened,
         policy=policy,

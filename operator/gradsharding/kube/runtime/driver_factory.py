@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from gradsharding._coordinator.execution.driver import RoundDriver
-from gradsharding._coordinator.execution.functions import for_platform
+from gradsharding._coordinator.execution.functions import with_default_concurrency
 from gradsharding._coordinator.execution.retries import Pauses
 from gradsharding._coordinator.planning.inputs.noise import MIN_SECRET_BYTES
 from gradsharding._coordinator.planning.sizing.tuning import Tuning
@@ -223,9 +223,8 @@ class DriverFactory:
             # A restart of the operator does not renew the deadline of a single round either.
             monotonic=self.monotonic if identity.is_in_series else None,
         )
-        round_ = Round(
-            for_platform(spec, updates, platform), identity.uid, updates, output, options
-        )
+        spec = with_default_concurrency(spec, updates, platform.capabilities)
+        round_ = Round(spec, identity.uid, updates, output, options)
         return RoundDriver(
             round_,
             platform,

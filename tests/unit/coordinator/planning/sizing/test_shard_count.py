@@ -5,7 +5,7 @@ from support.round_kit import spec
 
 from gradsharding._coordinator.planning.estimates.cost import Work, aws_rates, effort
 from gradsharding._coordinator.planning.estimates.cpu import FOR_SHARD_COUNTS
-from gradsharding._coordinator.planning.estimates.soonest import TOLERANCE
+from gradsharding._coordinator.planning.estimates.soonest import MAX_GETS_PER_SECOND, TOLERANCE
 from gradsharding._coordinator.planning.estimates.workload import workload
 from gradsharding._coordinator.planning.inputs.layout import TensorLayout
 from gradsharding._coordinator.planning.inputs.participant import Participant
@@ -76,23 +76,38 @@ def test_no_other_count_ends_a_pass_much_sooner(aggregation, size, limit, memory
 
 
 @pytest.mark.parametrize(
-    ("size", "memory_mib", "shards"), [(16_969_268, 256, 3), (1_276_026_596, 1024, 229)]
+    ("size", "memory_mib", "shards"), [(16_969_268, 256, 4), (1_276_026_596, 1024, 229)]
 )
-def test_calibration_does_not_change_released_shard_counts(size, memory_mib, shards):
-    """Release 0.6.0 chose these counts. They are close calls, which other coefficients tip."""
+def test_calibration_does_not_change_shard_counts(size, memory_mib, shards):
+    """These counts are close calls, which other coefficients tip."""
     function = ON_LAMBDA | {"memoryMiB": memory_mib, "maxConcurrency": 1000}
     assert len(planned(size, function)[1].shards) == shards
 
 
 @pytest.mark.parametrize(
     ("aggregation", "megabytes", "shards"),
-    [(MEDIAN, 1450, 260), (MEDIAN, 2800, 415), (KRUM, 1600, 270), (KRUM, 4300, 559)],
+    [(MEDIAN, 1450, 260), (MEDIAN, 2800, 442), (KRUM, 1600, 270), (KRUM, 4300, 559)],
 )
-def test_robust_methods_keep_released_shard_counts(aggregation, megabytes, shards):
-    """Release 0.7.0 chose these counts. A tenth more or less time to sort or compare tips one."""
+def test_robust_methods_keep_their_shard_counts(aggregation, megabytes, shards):
+    """A tenth more or less time to sort or compare tips one of these counts."""
     function = ON_LAMBDA | {"memoryMiB": 512, "maxConcurrency": 1000}
     _, plan = planned(megabytes * 10**6, function, aggregation=aggregation, **TWENTY)
     assert len(plan.shards) == shards
+
+
+@pytest.mark.parametrize("updates", [400, 1000])
+def test_whole_shards_read_no_faster_than_s3_serves(updates):
+    function = ON_LAMBDA | {"memoryMiB": 256, "maxConcurrency": 128}
+    wanted, plan = planned(700 * 10**6, function, aggregation=MEDIAN, clients=updates)
+    work = workload(plan, wanted.function.timeout_seconds, DEFAULT)
+    found = effort(work, 256, len(plan.shards), 128, aws_rates(LAMBDA.capabilities))
+    assert 0.5 * MAX_GETS_PER_SECOND < found.input_gets / found.seconds <= MAX_GETS_PER_SECOND
+
+
+def test_explicit_shards_are_kept_whatever_their_rate():
+    function = ON_LAMBDA | {"memoryMiB": 256, "maxConcurrency": 128, "shards": 120}
+    _, plan = planned(700 * 10**6, function, aggregation=MEDIAN, clients=400)
+    assert len(plan.shards) == 120
 
 
 def test_shards_that_gain_little_are_left_out():

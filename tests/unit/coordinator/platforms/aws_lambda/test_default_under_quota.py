@@ -2,7 +2,9 @@
 
 import asyncio
 from collections import Counter
+from contextlib import AsyncExitStack
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +13,7 @@ from support.sliced_rounds import ON_LAMBDA, is_slice
 from support.virtual_loop import VirtualLoop
 
 from gradsharding._coordinator.execution.dispatcher import Dispatcher
-from gradsharding._coordinator.execution.functions import for_platform
+from gradsharding._coordinator.execution.functions import with_default_concurrency
 from gradsharding._coordinator.execution.retries import Limits, Pauses
 from gradsharding._coordinator.execution.slices import Slicer
 from gradsharding._coordinator.execution.stragglers import input_bytes
@@ -21,7 +23,7 @@ from gradsharding._coordinator.planning.planner import plan_before_updates
 from gradsharding._coordinator.planning.sizing.tuning import DEFAULT
 from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
 from gradsharding._coordinator.platforms.aws_lambda.waking import (
-    THROTTLED_SECONDS,
+    QUOTA_SECONDS,
     WakeGate,
     hold_seconds,
 )
@@ -29,6 +31,7 @@ from gradsharding._coordinator.platforms.base import Throttled
 from gradsharding._coordinator.rounds.state.keys import Keys
 from gradsharding_reducer.task import Outcome, PartResult, ReduceResult
 
+FUNCTION = "gradsharding-test"
 MB = 1_000_000
 RESNET = 44_726_568
 S3 = SimpleNamespace(origin="https://federation.s3.us-east-1.amazonaws.com")
@@ -71,7 +74,7 @@ class Timed(LambdaPlatform):
     """The real platform's gate and quota, without its requests."""
 
     def __init__(self, account):
-        super().__init__("gradsharding-test", wakes=account.gate)
+        super().__init__(FUNCTION, wakes=account.gate)
         self.account = account
         self.done = set()
 
@@ -99,7 +102,8 @@ class Timed(LambdaPlatform):
 
 async def seconds_of_round(account, bucket, size, updates, limit=None):
     platform = Timed(account)
-    wanted = for_platform(spec(function=ON_LAMBDA | {"maxConcurrency": limit}), S3, platform)
+    wanted = spec(function=ON_LAMBDA | {"maxConcurrency": limit})
+    wanted = with_default_concurrency(wanted, S3, platform.capabilities)
     function = wanted.function
     layout = TensorLayout.of([("weight", "F32", (size // 4,))])
     plan = replace(plan_before_updates(wanted, layout, None, updates), upload="upload")
@@ -150,30 +154,89 @@ def test_first_round_in_a_small_account_is_about_as_fast_as_with_16(bucket, size
     virtually(scenario)
 
 
-def test_runner_remembers_a_quota_until_it_may_have_been_raised(bucket):
+@pytest.mark.parametrize("pause", [0, 780])
+def test_throttle_does_not_narrow_the_next_plan(bucket, pause):
     async def scenario():
+        undisturbed = await seconds_of_round(Account(quota=1000), bucket, 5369 * MB, 20)
         account = Account(quota=10)
-        shards = []
-        for pause in (0, 60, THROTTLED_SECONDS):
-            await asyncio.sleep(pause)
-            account.counts.clear()
-            await seconds_of_round(account, bucket, 537 * MB, 20)
-            shards.append(account.counts["shards"])
-        assert shards[1] == 16
-        assert shards[0] == shards[2] > 90
+        await seconds_of_round(account, bucket, 537 * MB, 20)
+        await asyncio.sleep(pause)
+        account.quota = 1000
+        account.counts.clear()
+        assert await seconds_of_round(account, bucket, 5369 * MB, 20) < 1.01 * undisturbed
+        assert account.counts == Counter(shards=128)
 
     virtually(scenario)
 
 
-@pytest.mark.parametrize(("quota", "slices"), [(10, 0), (1000, 52)])
-def test_runner_probes_once_before_it_slices(bucket, quota, slices):
+def test_rejected_wake_does_not_narrow_the_next_plan(bucket):
     async def scenario():
-        account = Account(quota)
-        for wakes in (min(quota, 52), 0):
+        account = Account(quota=0)
+        await account.gate.wake(FUNCTION, 128, partial(Timed(account)._start_wake, 128))
+        await asyncio.sleep(1)
+        account.quota = 1000
+        await seconds_of_round(account, bucket, 5369 * MB, 20)
+        assert account.counts == Counter(shards=128)
+
+    virtually(scenario)
+
+
+def test_small_round_beside_wide_ones_does_not_narrow_the_next_plan(bucket):
+    async def scenario():
+        account = Account(quota=256)
+        sizes = (5369 * MB, 5369 * MB, 5369 * MB, RESNET)
+        await asyncio.gather(*(seconds_of_round(account, bucket, size, 20) for size in sizes))
+        account.counts.clear()
+        await seconds_of_round(account, bucket, 5369 * MB, 20)
+        assert account.counts == Counter(shards=128)
+
+    virtually(scenario)
+
+
+def test_round_recovers_soon_after_a_brief_throttle(bucket):
+    async def scenario():
+        undisturbed = await seconds_of_round(Account(quota=1000), bucket, 537 * MB, 20)
+        account = Account(quota=1)
+        asyncio.get_running_loop().call_later(2, setattr, account, "quota", 1000)
+        assert await seconds_of_round(account, bucket, 537 * MB, 20) < undisturbed + 4
+
+    virtually(scenario)
+
+
+def test_runner_probes_a_large_quota_only_once(bucket):
+    async def scenario():
+        account = Account(quota=1000)
+        for wakes in (52, 0):
             account.counts.clear()
             await seconds_of_round(account, bucket, RESNET, 200)
-            assert account.counts == Counter(wakes=wakes, slices=slices, shards=9)
+            assert account.counts == Counter(wakes=wakes, slices=52, shards=9)
             await asyncio.sleep(60)
+
+    virtually(scenario)
+
+
+@pytest.mark.parametrize(("pause", "wakes", "slices"), [(0, 0, 0), (QUOTA_SECONDS, 52, 52)])
+def test_throttle_limits_slices_only_for_seconds(bucket, pause, wakes, slices):
+    async def scenario():
+        account = Account(quota=1000)
+        account.gate.note_throttled(FUNCTION, 10)
+        await asyncio.sleep(pause)
+        await seconds_of_round(account, bucket, RESNET, 200)
+        assert account.counts == Counter(wakes=wakes, slices=slices, shards=9)
+
+    virtually(scenario)
+
+
+@pytest.mark.parametrize("working", [0, 1])
+def test_runner_probes_a_small_quota_also_beside_another_round(bucket, working):
+    async def scenario():
+        account = Account(quota=10)
+        async with AsyncExitStack() as stack:
+            if working:
+                await stack.enter_async_context(Timed(account).turn("other"))
+                account.running += 1
+            await seconds_of_round(account, bucket, RESNET, 200)
+        assert account.counts == Counter(wakes=10 - working, shards=9)
 
     virtually(scenario)
 
@@ -181,7 +244,7 @@ def test_runner_probes_once_before_it_slices(bucket, quota, slices):
 def test_own_limit_is_neither_probed_nor_lowered(bucket):
     async def scenario():
         account = Account(quota=1000)
-        account.gate.note_throttled("gradsharding-test", 0)
+        account.gate.note_throttled(FUNCTION, 0)
         await seconds_of_round(account, bucket, RESNET, 200, limit=128)
         assert account.counts == Counter(slices=52, shards=9)
 

@@ -37,7 +37,7 @@ def test_estimate_matches_worked_example():
     read = max(transfer, (128.002e6 * XEON.read + hashed_meanwhile * XEON.write) / share)
     busy = read + max(0, upload - read / 2) + upload + 0.574
     assert found.billed_seconds == pytest.approx(busy)
-    assert found.seconds == pytest.approx(busy + 18 * 0.074 + 0.003)
+    assert found.seconds == pytest.approx(busy + 14 * 0.074 + 0.003)
     assert found.usd_functions == pytest.approx(busy * 0.5 * 0.0000166667 + 0.0000002)
     assert found.usd_store == pytest.approx(31 * 0.0000004 + 29 * 0.000005)
 

@@ -7,6 +7,7 @@ import pytest
 from support.inline_platform import InlinePlatform
 from support.memory_store import MemoryStore
 from support.round_kit import MANY_PARTS, assert_mean, make_round, run, spec, tensors, upload
+from support.virtual_loop import VirtualLoop
 
 from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
 from gradsharding._coordinator.platforms.aws_lambda.quota import ObservedQuota
@@ -94,13 +95,19 @@ def test_throttling_without_a_running_invocation_sets_no_limit():
     assert asyncio.run(scenario())
 
 
-def test_each_limit_expires_while_an_invocation_runs():
+def test_each_limit_expires_later_than_the_last_while_an_invocation_runs():
     async def scenario():
-        quota = ObservedQuota(limit_seconds=0.0)
+        clock = asyncio.get_running_loop().time
+        quota = ObservedQuota()
+        held = []
         async with quota.take("round"):
-            for _ in range(2):
+            for _ in range(4):
                 await fail(quota, Throttled())
-                await asyncio.wait_for(invoke(quota), timeout=30)
+                began = clock()
+                await invoke(quota)
+                held.append(clock() - began)
                 assert await is_admitted_at_once(quota)
+        return held
 
-    asyncio.run(scenario())
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(scenario()) == pytest.approx([2, 8, 30, 30], abs=0.01)

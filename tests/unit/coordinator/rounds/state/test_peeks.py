@@ -186,3 +186,28 @@ def test_waiting_round_keeps_its_active_deadline(bucket):
     wanted = replace(spec(updates_deadlineSeconds=86_400), active_deadline_seconds=100)
     round_ = make_round(bucket, clock=Clock(), spec=wanted, timing=SERIES)
     assert 100 <= simulate(round_, HOUR) <= 102
+
+
+@pytest.mark.parametrize("timing", [Timing(), SERIES])
+def test_slow_check_of_new_updates_does_not_lengthen_the_pause(store, bucket, timing):
+    round_ = collecting(bucket, timing)
+    clock = round_.context.clock
+    deliver(bucket, 0, 1)
+
+    def read_slowly(op, _key):
+        if op == "read_first":
+            clock.now += 5
+
+    store.before = read_slowly
+    round_.reconcile(Calls())
+    assert round_.collection.peek_delay < 0.1
+
+
+def test_slow_listing_without_news_lengthens_the_pause(store, bucket):
+    round_ = collecting(bucket, Timing())
+    clock = round_.context.clock
+    deliver(bucket, 0, 1)
+    round_.reconcile(Calls())
+    store.before = lambda *_: setattr(clock, "now", clock.now + 5)
+    assert not round_.collection.peek()
+    assert round_.collection.peek_delay >= 5
