@@ -37,6 +37,20 @@ def refusal(status, message="", **details):
     return error
 
 
+def refuse_zero_scale(verb, manifest):
+    """Respond as Knative's webhook does by default: see validateInitialScale in Serving 1.24."""
+    if verb not in ("create", "patch"):
+        return
+    scale = "autoscaling.knative.dev/initial-scale"
+    if manifest["spec"]["template"]["metadata"]["annotations"][scale] == "0":
+        raise refusal(
+            400,
+            'admission webhook "validation.webhook.serving.knative.dev" denied the request: '
+            "validation failed: invalid value: 0: "
+            f"spec.template.metadata.annotations.{scale}=0 not allowed by cluster",
+        )
+
+
 class Api:
     """A fake KnativeApi. ``refuse(verb, manifest)`` may raise; ``url`` is the function's address."""
 

@@ -37,6 +37,16 @@ def is_about_the_object(error: Any) -> bool:
         return False
 
 
+def rejects_initial_scale(error: Any) -> bool:
+    """Whether Knative or a policy has rejected a Service's initial scale.
+
+    By default, Knative forbids a scale of 0. Its webhook responds to every invalid field with a
+    400 without details, so only the annotation's name in the message tells the fields apart.
+    https://knative.dev/docs/serving/autoscaling/scale-bounds/#initial-scale
+    """
+    return error.status in (400, 403, 422) and "initial-scale" in (error.body or "")
+
+
 def sample_pod_rejection(error: Any) -> str:
     """Return why a policy or a quota rejected the pod of a dry run, or an empty string.
 

@@ -22,7 +22,10 @@ from kubernetes.aio.client import ApiException
 
 from gradsharding._coordinator.platforms.base import FunctionSpec, Unreachable
 from gradsharding._coordinator.platforms.knative.api import Json, KnativeApi
-from gradsharding._coordinator.platforms.knative.errors import is_about_the_object
+from gradsharding._coordinator.platforms.knative.errors import (
+    is_about_the_object,
+    rejects_initial_scale,
+)
 from gradsharding._coordinator.platforms.knative.monitor import condition
 from gradsharding._coordinator.platforms.knative.service import (
     PodSettings,
@@ -97,13 +100,19 @@ class SharedService:
 
         The round becomes an owner only if it creates the Service. Hundreds of waiting owners would
         make every round with work pause for a batch.
+
+        Without ``may_start_pod``, the Service stays missing if the cluster would start a pod for it.
         """
         async with self._creating:
             if not may_start_pod and time.monotonic() < self._next_idle_check:
                 return
             current = await self._read()
             if current is None:
-                await self.join(owner, may_start_pod=may_start_pod)
+                try:
+                    await self.join(owner, may_start_pod=may_start_pod)
+                except ApiException as error:
+                    if may_start_pod or not rejects_initial_scale(error):
+                        raise
             else:
                 self._latest = current
             self._next_idle_check = time.monotonic() + self._timing.idle_check
@@ -161,7 +170,7 @@ class SharedService:
             try:
                 return await self._write(joining, initial_scale)
             except ApiException as error:
-                if may_start_pod and initial_scale == 0 and "initial-scale" in (error.body or ""):
+                if may_start_pod and initial_scale == 0 and rejects_initial_scale(error):
                     initial_scale = 1
                 elif error.status != 409:
                     raise

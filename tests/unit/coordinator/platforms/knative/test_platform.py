@@ -496,7 +496,8 @@ def refusing(verb, error):
     return refuse
 
 
-def test_initial_scale_falls_back():
+@pytest.mark.parametrize("status", [400, 403, 422])  # Knative's, and those of admission policies
+def test_initial_scale_falls_back(status):
     def refuse(verb, manifest):
         scale = "autoscaling.knative.dev/initial-scale"
         if (
@@ -504,7 +505,7 @@ def test_initial_scale_falls_back():
             and manifest["spec"]["template"]["metadata"]["annotations"][scale] == "0"
         ):
             raise refusal(
-                400, "admission webhook: invalid value: 0: autoscaling.knative.dev/initial-scale"
+                status, "admission webhook: invalid value: 0: autoscaling.knative.dev/initial-scale"
             )
 
     error, api = prepare(refuse)

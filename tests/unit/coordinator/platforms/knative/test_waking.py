@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from aiohttp import web
 from kubernetes.aio.client import ApiException
-from support.knative_platform import FUNCTION, QUICK, refusal, world
+from support.knative_platform import FUNCTION, QUICK, refusal, refuse_zero_scale, world
 
 from gradsharding._coordinator.platforms.knative.waking import (
     MAX_PODS,
@@ -127,23 +127,53 @@ def test_function_with_work_is_left_alone():
 
 
 def test_service_that_must_start_a_pod_is_created_only_by_a_wake():
-    def refuse(verb, manifest):
-        scaling = manifest and manifest["spec"]["template"]["metadata"]["annotations"]
-        if verb == "create" and scaling["autoscaling.knative.dev/initial-scale"] == "0":
-            raise refusal(400, "autoscaling.knative.dev/initial-scale=0 not allowed by cluster")
-
     async def scenario():
         async with cluster() as here:
-            here.api.refuse = refuse
+            here.api.refuse = refuse_zero_scale
             platform = await here.make()
-            with pytest.raises(ApiException):
-                await platform.create_idle(FUNCTION)
+            await platform.create_idle(FUNCTION)  # the waker would log an error
             assert (here.api.services, platform.trouble) == ({}, None)
             await platform.wake(FUNCTION)
             return here
 
     here = asyncio.run(scenario())
     assert (len(here.api.services), len(here.requests)) == (1, 1)
+
+
+def test_opening_rounds_share_a_recent_refusal_of_an_idle_service():
+    async def scenario():
+        async with cluster(replace(QUICK, idle_check=3600)) as here:
+            here.api.refuse = refuse_zero_scale
+            for number in range(SERIES):
+                platform = await here.make(f"uid-{number}")
+                await platform.create_idle(FUNCTION)
+            return here.api.calls
+
+    assert asyncio.run(scenario()).count("create") == 1
+
+
+@pytest.mark.parametrize(
+    ("action", "status", "message"),
+    [
+        ("create_idle", 400, "must not set the field(s): spec.template.spec.nodeSelector"),
+        ("create_idle", 500, "cannot store autoscaling.knative.dev/initial-scale"),
+        ("wake", 400, "no Service may set autoscaling.knative.dev/initial-scale"),
+    ],
+)
+def test_other_failure_to_create_a_service_is_raised(action, status, message):
+    def refuse(verb, manifest):
+        if verb == "create":
+            raise refusal(status, message)
+
+    async def scenario():
+        async with cluster() as here:
+            here.api.refuse = refuse
+            platform = await here.make()
+            with pytest.raises(ApiException) as caught:
+                await getattr(platform, action)(FUNCTION)
+            return caught.value.status
+
+    assert asyncio.run(scenario()) == status
 
 
 def test_function_is_woken_again_after_a_pause():
