@@ -6,8 +6,8 @@ kubeadmConfigPatches:
     kind: KubeletConfiguration
     crashLoopBackOff: {maxContainerRestartPeriod: 2s}
   # A leader exits when the API server is down, and its successor waits for the lease.
+  # The patch has no apiVersion, because kind would ignore it on nodes that use another one.
   - |
-    apiVersion: kubeadm.k8s.io/v1beta3
     kind: ClusterConfiguration
     controllerManager: {extraArgs: {leader-elect: "false"}}
     scheduler: {extraArgs: {leader-elect: "false"}}

@@ -13,14 +13,14 @@
 #   down            delete the cluster
 #
 # The steps ignore kubectl's current context. To target a cluster other than kind, set E2E_CONTEXT to its context.
-# Needs docker with buildx, kind 0.27 or later, kubectl and helm. For the settings, see docs/guides/cluster-federation.md.
+# Needs docker with buildx, kind 0.31 or later, kubectl and helm. For the settings, see docs/guides/cluster-federation.md.
 set -euo pipefail
 HERE=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 ROOT=$(cd "$HERE/../../.." && pwd)
 METHODS=$ROOT/examples/custom_methods
 METHOD_DOCKERFILE=$HERE/../custom_method/Dockerfile
 
-KNATIVE=knative-v${KNATIVE_VERSION:-1.21.1}
+KNATIVE=knative-v${KNATIVE_VERSION:-1.24.2}
 KOURIER=${KNATIVE%.*}.0  # Kourier numbers its patch releases independently of Serving
 CLUSTER=${E2E_KIND_CLUSTER:-gradsharding-test}
 WORKERS=${E2E_KIND_WORKERS:-0}
@@ -217,12 +217,12 @@ save_model() {
 
 # Prerequisites
 
-# The node image has containerd 2, into which older versions cannot load images.
+# The default node image of older versions has a Kubernetes on which Knative does not start.
 require_recent_kind() {
   local version pattern='^kind v0\.([0-9]+)\.'
   version=$(kind version)
-  if [[ $version =~ $pattern ]] && [ "${BASH_REMATCH[1]}" -lt 27 ]; then
-    die "kind 0.27 or later is needed, found '$version': upgrade it, and run this again"
+  if [[ $version =~ $pattern ]] && [ "${BASH_REMATCH[1]}" -lt 31 ]; then
+    die "kind 0.31 or later is needed, found '$version': upgrade it, and run this again"
   fi
 }
 
@@ -256,7 +256,6 @@ create_cluster() {
   for ((worker = 0; worker < WORKERS; worker++)); do
     sed -e '1,/^nodes:/d' -e 's/control-plane/worker/' "$HERE/cluster.yaml" >>"$WORK/cluster.yaml"
   done
-  # --image replaces the image of every node in the file.
   listed "$CLUSTER" "$(kind get clusters 2>/dev/null | tr '\n' ' ')" ||
     kind create cluster --name "$CLUSTER" --config "$WORK/cluster.yaml" --kubeconfig "$WORK/kubeconfig" --wait "${WAIT_SECONDS}s" \
       ${E2E_KIND_IMAGE:+--image "$E2E_KIND_IMAGE"}
@@ -293,8 +292,17 @@ install_knative() {
   kubectl create --dry-run=client --validate=false -o yaml -f "${serving%/}/serving-core.yaml" -f "${kourier%/}/kourier.yaml" \
     >"$WORK/knative/release.yaml"
   kubectl apply -k "$WORK/knative"
-  rolled_out knative-serving deployment
-  rolled_out kourier-system deployment
+  rolled_out knative-serving deployment || abandon_knative
+  rolled_out kourier-system deployment || abandon_knative
+}
+
+# The version is not checked beforehand, because supplied manifests can lower Knative's requirement.
+abandon_knative() {
+  local version
+  version=$(kubectl get nodes -o 'jsonpath={.items[0].status.nodeInfo.kubeletVersion}') || version="an unknown version"
+  log "Knative's pods have not started. Knative 1.24 needs Kubernetes 1.35 or later, and this cluster has $version."
+  log "to replace an older kind cluster, run \`$0 down\`, unset E2E_KIND_IMAGE, and run \`make kind\`."
+  exit 1
 }
 
 install_minio() {
@@ -420,7 +428,7 @@ run_step() {
 [ $# -gt 0 ] || { sed -n '2,/^set /s/^# \{0,1\}//p' "$0" >&2; exit 2; }
 [[ $WAIT_SECONDS =~ ^[1-9][0-9]*$ ]] || die "WAIT_SECONDS must be a positive integer, got '$WAIT_SECONDS'"
 [[ $WORKERS =~ ^(0|[1-9][0-9]*)$ ]] || die "E2E_KIND_WORKERS must be a number of nodes, got '$WORKERS'"
-[[ $KNATIVE =~ ^knative-v[0-9]+\.[0-9]+\.[0-9]+$ ]] || die "KNATIVE_VERSION must be a release such as 1.21.1, got '$KNATIVE_VERSION'"
+[[ $KNATIVE =~ ^knative-v[0-9]+\.[0-9]+\.[0-9]+$ ]] || die "KNATIVE_VERSION must be a release such as 1.24.2, got '$KNATIVE_VERSION'"
 for image in ${OPERATOR_IMAGE:-} ${REDUCER_IMAGE:-} ${OOM_IMAGE:-} ${CUSTOM_IMAGE:-}; do
   [[ ${image##*/} == *:* ]] || die "the image '$image' has no tag: use REPOSITORY:TAG"
 done

@@ -30,6 +30,7 @@ case "$program $*" in
   "kubectl config set current-context"*) kubeconfig "$4" >"$config" ;;
   "kubectl config view"*) kubeconfig "$context" ;;
   "kubectl get crd"*) echo crd/aggregationseries.gradsharding.dev crd/aggregationrounds.gradsharding.dev ;;
+  "kubectl get nodes "*kubeletVersion*) echo v1.34.0 ;;
   "kubectl get "*" pods "*) echo "federation/reducer-1: Unschedulable: Insufficient cpu" ;;
   "kubectl get "*" deployment/"*) echo localhost:5000/operator:123 ;;
   "kubectl get "*" aggseries/"*) echo "${STUB_SERIES:-True|Finished|4|3/3|0.875}" ;;

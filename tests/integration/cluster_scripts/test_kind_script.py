@@ -243,13 +243,26 @@ def test_missing_initial_model_is_an_error_only_if_it_lasts(machine, checkout):
 
 
 @pytest.mark.parametrize(
-    ("version", "serving", "kourier"), [("", "1.21.1", "1.21.0"), ("1.24.2", "1.24.2", "1.24.0")]
+    ("version", "serving", "kourier"), [("", "1.24.2", "1.24.0"), ("1.23.1", "1.23.1", "1.23.0")]
 )
 def test_knative_version_chooses_both_releases(machine, run, version, serving, kourier):
     run("install_knative", KNATIVE_VERSION=version)
     arguments = " ".join(machine.arguments("kubectl"))
     assert f"/knative-v{serving}/serving-core.yaml" in arguments
     assert f"/knative-v{kourier}/kourier.yaml" in arguments
+
+
+@pytest.mark.parametrize("namespace", ["knative-serving", "kourier-system"])
+def test_knative_that_does_not_start_names_both_kubernetes_versions(machine, run, namespace):
+    output = run("up", status=1, STUB_FAIL=f"{namespace} rollout status")
+    assert "Kubernetes 1.35" in output
+    assert "v1.34.0" in output
+    assert machine.arguments("helm") == []
+
+
+def test_older_kubernetes_is_accepted_if_knative_starts(machine, run):
+    assert "1.35" not in run("up", E2E_KIND_IMAGE="kindest/node:v1.34.0")
+    assert len(machine.arguments("helm", "upgrade")) == 1
 
 
 def test_knative_manifests_come_from_supplied_location(machine, run):
@@ -266,7 +279,7 @@ def test_knative_manifests_come_from_supplied_location(machine, run):
         ("up", {"STUB_FAIL": "docker buildx"}, "docker-buildx"),
         ("build_images", {"STUB_FAIL": "docker buildx"}, "docker-buildx"),
         ("up", {"KNATIVE_VERSION": "1.24"}, "'1.24'"),
-        ("up", {"STUB_KIND": "0.26.0"}, "v0.26.0"),
+        ("up", {"STUB_KIND": "0.30.0"}, "v0.30.0"),
         ("create_cluster", {"STUB_KIND": "0.9.0"}, "v0.9.0"),
     ],
 )
@@ -276,13 +289,13 @@ def test_missing_prerequisite_creates_nothing(machine, run, step, variables, nam
     assert built(machine) == []
 
 
-@pytest.mark.parametrize("version", ["0.27.0", "0.100.0-alpha+abc", "1.0.0"])
+@pytest.mark.parametrize("version", ["0.31.0", "0.100.0-alpha+abc", "1.0.0"])
 def test_recent_kind_is_accepted(machine, run, version):
     run("create_cluster", STUB_KIND=version)
     assert len(machine.arguments("kind", "create")) == 1
 
 
-@pytest.mark.parametrize("image", ["", "kindest/node:v1.35.0"])
+@pytest.mark.parametrize("image", ["", "kindest/node:v1.34.0"])
 def test_node_image_is_replaced_only_if_set(machine, run, image):
     run("create_cluster", E2E_KIND_IMAGE=image)
     (arguments,) = machine.arguments("kind", "create")
@@ -296,7 +309,7 @@ def test_cluster_gets_workers_and_further_configuration(machine, run, tmp_path):
     run("create_cluster", E2E_KIND_WORKERS="2", E2E_KIND_CONFIG=str(extra))
     config = yaml.safe_load((machine.folder / "cluster.yaml").read_text())
     assert [node["role"] for node in config["nodes"]] == ["control-plane", "worker", "worker"]
-    assert len({node["image"] for node in config["nodes"]}) == 1
+    assert not any("image" in node for node in config["nodes"])  # kind's default applies
     assert config["featureGates"] == {"Example": True}
 
 
