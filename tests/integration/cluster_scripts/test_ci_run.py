@@ -15,6 +15,9 @@ FULL_COMMANDS = HERE / "ci_commands_full.txt"
 REAL = ("bash", "dirname", "mktemp", "rm", "touch", "mkdir", "ln", "cat", "tee", "grep", "tail")
 SILENT = ("sed", "tar")  # they run beside another command, so their order would vary
 STUBBED = ("make", "apt-get", "dpkg-deb", "micromamba", "git", "env", "renice")
+KIND_TOOLS = ("docker", "kind", "kubectl", "helm")
+ON_KIND = "make kind e2e-kind E2E_KIND_CLUSTER=gradsharding-ci"
+DELETE_KIND = "kind delete cluster --name gradsharding-ci --quiet"
 PYTHONS = ("python3.14", "python3.15")
 STUBBED_IN_CHECKOUT = (
     *(f".venv/bin/{name}" for name in ("python", "pip", "uv", "pytest", "gradsharding")),
@@ -62,7 +65,7 @@ class Checkout:
             self._link(folder / "bin" / name, shutil.which(name))
         for name in SILENT:
             self._link(folder / "bin" / name, shutil.which("true"))
-        for name in STUBBED + PYTHONS:
+        for name in STUBBED + KIND_TOOLS + PYTHONS:
             self._link(folder / "bin" / name, HERE / "ci_stub.sh")
         for path in STUBBED_IN_CHECKOUT:
             self._link(self.root / path, HERE / "ci_stub.sh")
@@ -141,6 +144,7 @@ def test_every_stage_runs_alone(checkout):
         ("--only lint,tests", [*SETUP, "tests", "lint"]),
         ("--only lint --only tests", [*SETUP, "tests", "lint"]),
         ("--only charts", [*SETUP, "build", "promtool", "charts"]),
+        ("--only helm3", [*SETUP, "build", "promtool", "helm3"]),
         ("--only kind", [*SETUP, "build", "cluster", "kind"]),
         ("--from e2e", [*SETUP, "build", "cluster", "e2e", "torch"]),
         ("--from lambda", [*SETUP, "build", "lambda", "frameworks", "benchmarks"]),
@@ -239,12 +243,73 @@ def test_full_run_fails_at_once_without_the_cluster_tool(checkout):
     assert "make kind e2e-kind-all" in done.stderr
 
 
-def test_default_run_lists_what_it_skips_without_the_cluster_tool(checkout):
+@pytest.mark.parametrize("options", ["", "--from e2e"])
+def test_run_uses_kind_without_the_cluster_tool(checkout, options):
     checkout.cluster_tool.unlink()
-    done = checkout.run()
-    assert "crd" not in stages_of(done)
-    assert "crd, because" in done.stdout
+    done = checkout.run(*options.split())
+    assert "e2e-kind" in stages_of(done)
+    assert "e2e, because" in done.stdout
     assert "e2e-rare" not in done.stdout
+    assert ON_KIND in checkout.calls()
+    assert checkout.calls()[-1] == DELETE_KIND
+
+
+def test_charts_use_the_machines_helm_without_the_cluster_tool(checkout):
+    checkout.cluster_tool.unlink()
+    assert "charts" in stages_of(checkout.run())
+    assert any(call.startswith("env HELM=helm ") for call in checkout.calls())
+
+
+def test_failure_on_kind_fails_the_run_and_deletes_the_cluster(checkout):
+    checkout.cluster_tool.unlink()
+    done = checkout.run("--from", "e2e", STUB_FAIL=ON_KIND)
+    assert done.returncode == 1
+    assert "FAILED: e2e-kind" in done.stdout
+    assert DELETE_KIND in checkout.calls()
+
+
+@pytest.mark.parametrize("options", ["", "--from e2e"])
+@pytest.mark.parametrize("program", KIND_TOOLS)
+def test_run_fails_at_once_without_any_cluster(checkout, options, program):
+    checkout.cluster_tool.unlink()
+    (checkout.folder / "bin" / program).unlink()
+    done = checkout.run(*options.split())
+    assert (done.returncode, done.stdout) == (1, "")
+    _, missing, advice = done.stderr.splitlines()
+    assert program in missing.lower()
+    assert "--no-cluster" in advice
+
+
+def test_stopped_docker_counts_as_missing(checkout):
+    checkout.cluster_tool.unlink()
+    done = checkout.run(STUB_FAIL="docker info")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "Docker" in done.stderr
+
+
+@pytest.mark.parametrize("options", ["--only lint", "--from torch"])
+def test_selection_without_cluster_stages_needs_no_cluster(checkout, options):
+    checkout.cluster_tool.unlink()
+    assert "e2e-kind" not in stages_of(checkout.run(*options.split(), STUB_FAIL="docker info"))
+
+
+@pytest.mark.parametrize("options", ["", "--full", "--from e2e"])
+@pytest.mark.parametrize("has_tool", [False, True])
+def test_no_cluster_option_skips_and_lists_the_cluster_stages(checkout, options, has_tool):
+    if not has_tool:
+        checkout.cluster_tool.unlink()
+    done = checkout.run("--no-cluster", *options.split())
+    assert "torch" in stages_of(done)
+    assert "e2e, because --no-cluster" in done.stdout
+    programs = {call.split()[0] for call in checkout.calls()}
+    assert programs.isdisjoint({"cluster", *KIND_TOOLS})
+    assert {ON_KIND, "make distributed-minio"}.isdisjoint(checkout.calls())
+
+
+def test_named_cluster_stage_contradicts_the_no_cluster_option(checkout):
+    done = checkout.run("--only", "crd", "--no-cluster")
+    assert done.returncode == 1
+    assert "--no-cluster" in done.stderr
 
 
 def test_named_stage_fails_instead_of_being_skipped(checkout):
