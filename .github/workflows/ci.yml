@@ -184,7 +184,7 @@ jobs:
           python-version-file: .python-version
       - uses: azure/setup-helm@v5
         with:
-          version: v3.22.1
+          version: v4.3.3
       - name: Install promtool for the tests of the alerts
         run: sudo apt-get update -qq && sudo apt-get install -y -qq --install-recommends prometheus
       - run: make .venv/ready
@@ -202,12 +202,12 @@ jobs:
           python-version-file: .python-version
       - uses: azure/setup-helm@v5
         with:
-          version: v3.22.1
-      - uses: helm/kind-action@v1.14.0
+          version: v4.3.3
+      - uses: helm/kind-action@v1.15.2
         with:
           install_only: true
-          version: v0.31.0
-          kubectl_version: v1.34.0
+          version: v0.34.0
+          kubectl_version: v1.38.0
       - run: make .venv/ready
       - run: make kind
       - run: tests/e2e/kind/kind.sh try_sample

@@ -25,7 +25,7 @@ jobs:
       - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Install the arm64 emulator
@@ -94,7 +94,7 @@ jobs:
           python-version-file: .python-version
       - run: make install-test-large
 
-  helm4:
+  helm3:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
@@ -106,7 +106,7 @@ jobs:
           python-version-file: .python-version
       - uses: azure/setup-helm@v5
         with:
-          version: v4.2.0
+          version: v3.22.2
       - name: Install promtool for the tests of the alerts
         run: sudo apt-get update -qq && sudo apt-get install -y -qq --install-recommends prometheus
       - run: make .venv/ready
@@ -124,12 +124,12 @@ jobs:
           python-version-file: .python-version
       - uses: azure/setup-helm@v5
         with:
-          version: v3.22.1
-      - uses: helm/kind-action@v1.14.0
+          version: v4.3.3
+      - uses: helm/kind-action@v1.15.2
         with:
           install_only: true
-          version: v0.31.0
-          kubectl_version: v1.34.0
+          version: v0.34.0
+          kubectl_version: v1.38.0
       - run: make .venv/ready
       - run: make kind
       - run: tests/e2e/kind/kind.sh e2e_seaweedfs

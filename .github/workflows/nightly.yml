@@ -7,7 +7,7 @@ on:
   workflow_dispatch:
     inputs:
       knative:
-        description: Release of Knative Serving, such as 1.21.1. Leave it empty for the default.
+        description: Release of Knative Serving, such as 1.24.2. Leave it empty for the default.
         type: string
       node_image:
         description: Node image of kind, such as kindest/node:v1.35.0. Leave it empty for the default.
@@ -46,12 +46,12 @@ jobs:
           python-version-file: .python-version
       - uses: azure/setup-helm@v5
         with:
-          version: v3.22.1
-      - uses: helm/kind-action@v1.14.0
+          version: v4.3.3
+      - uses: helm/kind-action@v1.15.2
         with:
           install_only: true
-          version: v0.31.0
-          kubectl_version: v1.34.0
+          version: v0.34.0
+          kubectl_version: v1.38.0
       - name: Run the targets
         run: for target in $TARGETS; do make "$target"; done
         env:
@@ -90,7 +90,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: make gateways
@@ -108,7 +108,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - run: make windows
