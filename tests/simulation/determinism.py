@@ -16,6 +16,7 @@ from gradsharding._coordinator.execution.dispatcher import Dispatcher
 from gradsharding._coordinator.execution.update_urls import UpdateUrls
 from gradsharding._coordinator.rounds.options import RoundOptions
 from gradsharding._coordinator.rounds.reconcile import Round
+from gradsharding._coordinator.rounds.rules import stored
 from gradsharding._coordinator.rounds.rules.collecting import Collection
 from gradsharding._shared import parallel
 from gradsharding._shared.store.wire.connections import Connections
@@ -45,6 +46,11 @@ def _nothing(*_arguments):
     return None
 
 
+def _read_second_first(first, second):
+    """A round reads its listing and its output at once, so either may reach the store first."""
+    return parallel.read_both(second, first)[::-1]
+
+
 WITHOUT_THREADS = SimpleNamespace(
     Thread=lambda **_: SimpleNamespace(start=_nothing, join=_nothing),
     Event=threading.Event,
@@ -54,7 +60,7 @@ WITHOUT_THREADS = SimpleNamespace(
 
 
 @contextmanager
-def deterministic(scheduler, network, folder):
+def deterministic(scheduler, network, folder, seed):
     """The threads that remain only compute, or belong to a reducer, which runs as one move."""
     entropy = random.Random(scheduler.random.random())
     real_sleep = time.sleep
@@ -90,6 +96,8 @@ def deterministic(scheduler, network, folder):
         patch.setattr(receiving, "sync_data", _nothing)
         patch.setattr(parallel._Helper, "try_start", lambda _helper: False)
         patch.setattr(ThreadPoolExecutor, "map", lambda _pool, work, items: map(work, items))
+        if seed % 2:
+            patch.setattr(stored, "read_both", _read_second_first)
         patch.setattr(renewal, "_keep_renewing", _nothing)  # every poll renews too
         patch.setattr(Watch, "start", _nothing)
         patch.setattr("gradsharding._site.federation.status_sender.threading", WITHOUT_THREADS)

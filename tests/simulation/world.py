@@ -80,7 +80,7 @@ def simulated(mode, spec, seed=0, limits=DEFAULT_LIMITS, has_real_loops=False):
         scheduler = Scheduler(random.Random(seed))
         world = World(mode, spec, scheduler, store, Path(folder), limits, has_real_loops)
         world.network = Network(store, scheduler, world.outages)
-        stack.enter_context(deterministic(scheduler, world.network, folder))
+        stack.enter_context(deterministic(scheduler, world.network, folder, seed))
         if has_real_loops:
             stack.enter_context(scheduled_threads(world))
         stack.callback(world.stop_sites)

@@ -1,94 +1,134 @@
-"""The operator's memory while wide rounds fill the usual quota of an account."""
+"""Hundreds of concurrent invocations: open files, certificates, handshakes and memory."""
 
+import asyncio
 import json
+import resource
+import socket
+import ssl
 import subprocess
 import sys
 import threading
+from pathlib import Path
 
-from support.lambda_platform import CONFIGURATION, fake  # noqa: F401
+import pytest
+from support.address_check import guarded_path
+from support.e2e.waiting import wait_for
+from support.lambda_platform import FUNCTION, RESULT, TASK
+from support.sliced_rounds import ON_LAMBDA
 
-from gradsharding._shared.open_files import raise_open_file_limit
-
-ROUNDS, SHARDS = 8, 128
-ORIGIN = "https://s3.us-east-1.amazonaws.com"
-"""URLs are only signed for it."""
-
-OTHER_MIB = 110
-"""What a running operator needs besides: Kubernetes' client, and the rounds' updates and plans."""
-
-OPERATOR = f"""
-import asyncio, base64, os, random, resource, sys
-from dataclasses import replace
-
-import gradsharding.kube.main
-from gradsharding._coordinator.execution.dispatcher import Dispatcher
-from gradsharding._coordinator.execution.retries import Limits
-from gradsharding._coordinator.execution.task_builder import TaskBuilder
-from gradsharding._coordinator.planning.inputs.layout import TensorLayout
-from gradsharding._coordinator.planning.planner import plan_before_updates
-from gradsharding._coordinator.platforms.aws_lambda.clients import SharedClients
 from gradsharding._coordinator.platforms.aws_lambda.platform import LambdaPlatform
-from gradsharding._coordinator.platforms.base import FunctionSpec
-from gradsharding._coordinator.rounds.state.keys import Keys
-from gradsharding._shared.store.credentials import static
-from gradsharding._shared.store.s3.s3_bucket import S3Bucket
-from gradsharding.api.spec import parse_round
+from gradsharding._coordinator.platforms.base import Unreachable
+from gradsharding_reducer.task import Outcome
 
-token = base64.b64encode(random.randbytes(900)).decode()
-bucket = S3Bucket.connect("{ORIGIN}", "federation", "us-east-1", static("a", "b", token), None)
-function = {{"platform": "Lambda", "lambda": {{"functionName": "f"}}, "maxConcurrency": {SHARDS}}}
-spec = parse_round({{
-    "apiVersion": "gradsharding.dev/v1alpha1", "kind": "AggregationRound", "metadata": {{"name": "a"}},
-    "spec": {{
-        "updates": {{"bucket": "federation", "prefix": "updates/", "minCount": 130}},
-        "output": {{"bucket": "federation", "key": "model.safetensors"}},
-        "function": function,
-    }},
-}})
-layout = TensorLayout.of([("weight", "F32", (5 << 28,))])
-needs = FunctionSpec(256, 900, {SHARDS}, {SHARDS}, ("{ORIGIN}",))
+CERTIFICATE = str(Path(__file__).parents[4] / "support/reducer/tls.pem")
 
 
-async def main():
-    clients = SharedClients()
-    for number in range({ROUNDS}):
-        plan = replace(plan_before_updates(spec, layout, None, 130), upload="upload")
-        build = TaskBuilder(Keys("model", str(number)), bucket, bucket, 900, 0.0)
-        platform = LambdaPlatform("f", clients=clients)
-        dispatcher = Dispatcher(platform, lambda _: needs, build, Limits(256, 900, 1, {SHARDS}))
-        missing = {{shard: plan.shard_parts(shard) for shard in range({SHARDS})}}
-        dispatcher.want(plan, "digest", missing, plan.sizing, ends=0)
-    await asyncio.to_thread(sys.stdin.read)
-    print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10, flush=True)
-    os._exit(0)
+def invoke_together(fake, count, endpoint=None, **options):
+    """Invoke ``count`` functions, none of which responds before all are running."""
+    running = threading.Barrier(count, timeout=60)
 
+    def respond(handler):
+        running.wait()
+        handler.send(200, RESULT, {})
 
-asyncio.run(main())
-"""
+    async def invoke(platform):
+        async with platform.turn("round"):
+            return await platform.invoke(TASK, 1)
 
-
-def test_eight_rounds_of_130_updates_with_a_session_token_fit_the_operator(fake):  # noqa: F811
-    raise_open_file_limit()
-    environment = {"Variables": {"GRADSHARDING_ALLOWED_ORIGINS": ORIGIN}}
-    fake.configuration = (
-        200,
-        json.dumps(CONFIGURATION | {"Environment": environment}).encode(),
-        {},
-    )
-    fake.server.socket.listen(ROUNDS * SHARDS)
-    running = threading.Semaphore(0)
-    measured = threading.Event()
-
-    def hold(_request):
-        running.release()
-        measured.wait()
-
-    fake.response = hold
-    command = [sys.executable, "-c", OPERATOR]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as operator:
+    async def run():
+        platform = LambdaPlatform("gradsharding-f", endpoint=endpoint, **options)
         try:
-            assert all(running.acquire(timeout=60) for _ in range(ROUNDS * SHARDS))
-            peak_mib = int(operator.communicate()[0])
+            await platform.prepare(FUNCTION)
+            return await asyncio.gather(*(invoke(platform) for _ in range(count)))
+        finally:
+            await platform.release()
+
+    fake.response = respond
+    return [result.outcome for result in asyncio.run(run())]
+
+
+@pytest.fixture
+def secure_endpoint(fake):
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(CERTIFICATE)
+    accept = fake.server.get_request
+
+    def accept_tls():
+        connection, address = accept()
+        return tls.wrap_socket(connection, server_side=True), address
+
+    fake.server.get_request = accept_tls
+    return fake.url.replace("http:", "https:")
+
+
+@pytest.fixture
+def few_open_files():
+    """Apply the default limit of macOS."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, limits[1]))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+@pytest.mark.usefixtures("few_open_files")
+def test_more_functions_run_at_once_than_the_process_could_open_files(fake):
+    assert invoke_together(fake, 260) == [Outcome.DONE] * 260
+
+
+def test_connections_share_one_reading_of_the_ca_bundle(fake, secure_endpoint, monkeypatch):
+    loaded = []
+    load = ssl.SSLContext.load_verify_locations
+
+    def record(context, file=None, *arguments, **options):
+        loaded.append(file)
+        return load(context, file, *arguments, **options)
+
+    monkeypatch.setattr(ssl.SSLContext, "load_verify_locations", record)
+    monkeypatch.setenv("AWS_CA_BUNDLE", CERTIFICATE)
+    assert invoke_together(fake, 8, secure_endpoint) == [Outcome.DONE] * 8
+    assert loaded.count(CERTIFICATE) == 1
+
+
+@pytest.mark.parametrize("case", ["unknown issuer", "other host", "missing bundle"])
+def test_unverified_endpoint_gets_no_request(fake, secure_endpoint, monkeypatch, tmp_path, case):
+    monkeypatch.delenv("AWS_CA_BUNDLE", raising=False)
+    if case == "other host":
+        monkeypatch.setenv("AWS_CA_BUNDLE", CERTIFICATE)
+        secure_endpoint = secure_endpoint.replace("127.0.0.1", "localhost")
+    if case == "missing bundle":
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "missing.pem"))
+    with pytest.raises(Unreachable, match="SSLError"):
+        invoke_together(fake, 1, secure_endpoint)
+    assert not fake.paths
+
+
+def test_stalled_handshake_is_not_blamed_on_the_function(fake):
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(Unreachable):
+        invoke_together(
+            fake, 1, f"https://127.0.0.1:{silent.getsockname()[1]}", connect_seconds=0.2
+        )
+
+
+def peak_with_all_running(fake, **function):
+    """Return the number of functions of a round of 4,000 updates, and its runner's peak in MiB."""
+    measured = threading.Event()
+    fake.bodies.clear()
+    fake.response = lambda _handler: measured.wait()
+    settings = json.dumps(ON_LAMBDA | {"timeoutSeconds": 900, "maxConcurrency": 128} | function)
+    command = [sys.executable, "-m", "support.many_urls", settings]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as runner:
+        try:
+            functions = int(runner.stdout.readline())
+            wait_for("all invocations", lambda: len(fake.bodies) == functions, seconds=300)
+            return functions, int(runner.communicate(b"\n")[0])
         finally:
             measured.set()
-    assert peak_mib + OTHER_MIB <= 400
+
+
+@pytest.mark.timeout(600)
+def test_slices_of_4000_updates_need_little_more_memory_than_whole_shards(fake, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", guarded_path(Path(__file__).parents[4]))
+    shards, whole_mib = peak_with_all_running(fake, shards=9)
+    slices, sliced_mib = peak_with_all_running(fake)
+    assert (shards, slices) == (9, 52)
+    assert sliced_mib <= whole_mib + slices  # an uncompressed task takes several MiB

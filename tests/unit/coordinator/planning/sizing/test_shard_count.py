@@ -101,7 +101,7 @@ def test_whole_shards_read_no_faster_than_s3_serves(updates):
     wanted, plan = planned(700 * 10**6, function, aggregation=MEDIAN, clients=updates)
     work = workload(plan, wanted.function.timeout_seconds, DEFAULT)
     found = effort(work, 256, len(plan.shards), 128, aws_rates(LAMBDA.capabilities))
-    assert 0.5 * MAX_GETS_PER_SECOND < found.input_gets / found.seconds <= MAX_GETS_PER_SECOND
+    assert 0.8 * MAX_GETS_PER_SECOND < found.input_gets / found.seconds <= MAX_GETS_PER_SECOND
 
 
 def test_explicit_shards_are_kept_whatever_their_rate():

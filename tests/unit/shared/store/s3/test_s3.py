@@ -306,6 +306,17 @@ class TestUntrustedResponses:
             bucket.read_first("x", 2, "e")
         assert refused.value.code == "MalformedAnswer"
 
+    @pytest.mark.parametrize("appeared", [(206, b"0", {}), (403, error("InvalidObjectState"), {})])
+    def test_key_that_was_missing_takes_one_request_until_it_appears(self, appeared):
+        about = {"ETag": '"etag"', "Last-Modified": "Fri, 25 Dec 2026 04:00:00 GMT"}
+        missing = (404, error("NoSuchKey"), {})
+        found = (200, b"01234", about)
+        with scripted(missing, missing, missing, appeared, found, found) as bucket:
+            assert [bucket.stat("x"), bucket.stat("x")] == [None, None]
+            assert [bucket.stat("x").size, bucket.stat("x").size] == [5, 5]
+            methods = [request[0] for request in bucket.requests]
+        assert methods == ["HEAD", "GET", "GET", "GET", "HEAD", "HEAD"]
+
     def test_unknown_size_is_fetched_with_head(self):
         about = {"ETag": '"etag"', "Last-Modified": "Fri, 25 Dec 2026 04:00:00 GMT"}
         responses = (206, b"01", {**about, "Content-Range": "bytes 0-1/*"}), (200, b"01234", about)
