@@ -104,7 +104,8 @@ def check_pointer(world, runner, old, new):
 
 def _check_success(ledger, runner, new):
     """Check a pointer that tells the sites that the series has succeeded."""
-    newest = max(runner.outset.counted, default=0)
+    # The step itself may have recorded a discard.
+    newest = max(set(runner.outset.counted) - ledger.dropped, default=0)
     require(newest <= new.round, f"the series finishes at round {new.round}, before model {newest}")
     last_used = max([round_of(new.model.key), *ledger.dropped])
     is_early = new.round < runner.adopted["rounds"]

@@ -234,6 +234,19 @@ def test_lowering_rounds_applies_after_going_back(start):
     assert world.pointer.model.key == model_key(1)
 
 
+def test_discard_finishes_a_series_whose_rounds_were_lowered_too_far(start):
+    """No round runs, so one step records the discard and finishes the series."""
+    world = start(rounds=5)
+    world.reach(3)
+    world.edit(suspend=True)
+    assert world.settle() is Reason.SUSPENDED
+    world.edit(rounds=2, suspend=None)
+    assert world.settle() is Reason.INVALID_SPEC
+    world.discard(3)
+    assert world.settle() is Reason.FINISHED
+    assert (world.pointer.round, world.pointer.model.key) == (2, model_key(2))
+
+
 def test_member_is_removed_despite_a_bad_discard_in_the_same_edit(start):
     world = start(rounds=9, members=members("ab"))
     world.reach(1)
