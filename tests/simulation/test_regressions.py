@@ -309,6 +309,26 @@ def test_former_best_from_a_summary_is_pruned_after_its_test_set_has_doubled():
         assert not world.ledger.has_model(1)
 
 
+@pytest.mark.parametrize("removed", ["best", "evaluation"])
+def test_unscored_models_are_pruned_once_evaluations_no_longer_rank(start, removed):
+    world = start(
+        rounds=6,
+        members=members("a", "e"),
+        evaluation={"deadlineSeconds": 30},
+        best={"metric": "loss", "mode": "Min"},
+        retention=KEEP_TWO,
+    )
+    world.limits = HistoryLimits(min_rounds=2)
+    world.start_runner()
+    world.run_until(lambda: f"{EVALUATIONS}1/e.json" in world.ledger.objects)
+    world.sites["e"].stop()
+    assert world.settle() is Reason.FINISHED
+    assert list(filter(world.ledger.has_model, range(1, 7))) == [1, 3, 4, 5, 6]
+    world.edit(members=members("a"), **{removed: None})
+    assert world.settle() is Reason.FINISHED
+    assert list(filter(world.ledger.has_model, range(1, 7))) == [1, 5, 6]
+
+
 def test_best_model_is_named_during_a_backlog_of_deletions():
     """The invariants check each step. Seeds are too short to leave such a backlog."""
     spec = series_spec(rounds=6, best={"metric": "loss", "mode": "Min"})

@@ -51,7 +51,7 @@ class PruneQueue:
         return {
             "next": self._next_unexpired,
             "is_swept": self._is_swept,
-            "kept": kept._asdict() | {"keys": sorted(kept.keys)},
+            "kept": kept._asdict() | {"keys": sorted(kept.keys), "unscored": sorted(kept.unscored)},
             "to_prune": to_spans(self._to_prune.union(self._failed)),
             "to_recheck": to_spans(self._to_recheck),
             "with_model": to_spans(self._with_model),
@@ -62,7 +62,12 @@ class PruneQueue:
         self._is_confirmed = False
         expired = range(self._series.first_round, min(state["next"], self._series.last_round))
         kept = state["kept"]
-        self._kept_models = KeptModels(frozenset(kept["keys"]), kept["former"], kept["every"])
+        self._kept_models = KeptModels(
+            keys=frozenset(kept["keys"]),
+            former=kept["former"],
+            every=kept["every"],
+            unscored=frozenset(kept.get("unscored", ())),
+        )
         self._to_prune = from_spans(state["to_prune"], expired)
         self._to_recheck = from_spans(state["to_recheck"], expired)
         self._with_model = from_spans(state["with_model"], expired)

@@ -102,8 +102,10 @@ class Pruning:
         if self._series.retention is not None:
             self._last_best.save(self._ranker.tracker.kept)
             keys |= self._last_best.spared()
-            keys |= self._unscored_models(kept)
-        self._queue.keep(KeptModels(keys, former=best is None, every=is_unranked))
+        unscored = self._unscored_models(kept)
+        self._queue.keep(
+            KeptModels(keys, former=best is None, every=is_unranked, unscored=unscored)
+        )
         updates = self._retention.updates
         fewest = updates or self._retention.rounds
         if fewest is None or len(kept) < fewest:
@@ -121,11 +123,11 @@ class Pruning:
         if len(kept) == self._retention.rounds:
             self._expire_rounds(kept[0], has_ended)
 
-    def _unscored_models(self, kept: Sequence[int]) -> set[str]:
+    def _unscored_models(self, kept: Sequence[int]) -> frozenset[str]:
         """Return the keys of the last ``retention.rounds`` expired models that have no score."""
         expired = [number for number in self._ranker.tracker.unscored if number not in kept]
         latest = expired[::-1][: self._retention.rounds]
-        return {self._series.output_key(number) for number in latest}
+        return frozenset(map(self._series.output_key, latest))
 
     def _expire_rounds(self, oldest_kept: int, has_ended: bool) -> None:
         first = self._series.first_round
