@@ -47,7 +47,7 @@ class RoundLoss:
         return self._sum / (steps * finite_share)
 
 
-class RoundDriver(ABC):
+class TrainerDriver(ABC):
     """What the callbacks of all trainers have in common. The arguments are ``federate``'s."""
 
     _site: Site

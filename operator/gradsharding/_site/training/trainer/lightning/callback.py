@@ -17,12 +17,12 @@ from gradsharding._site.training.exchange import Interrupted
 from gradsharding._site.training.setups import check_optimizer
 from gradsharding._site.training.trainer.driver import (
     ALREADY_FINISHED,
-    RoundDriver,
+    TrainerDriver,
     checked_count,
     refuse_in_secure_series,
 )
 from gradsharding._site.training.trainer.learning_rate import LearningRateFollower
-from gradsharding._site.training.trainer.lightning.limits import Limits
+from gradsharding._site.training.trainer.lightning.limits import FitLimits
 from gradsharding._site.training.trainer.lightning.patching import LocalFunction
 from gradsharding._site.training.trainer.lightning.scoring import mean_over_ranks, validate
 from gradsharding._site.training.trainer.lightning.setups import (
@@ -56,10 +56,10 @@ def callback_class(trainer: Any) -> type[LightningCallback]:
     return type("SeriesCallback", (LightningCallback, package_of(trainer).Callback), {})
 
 
-class LightningCallback(RoundDriver):
+class LightningCallback(TrainerDriver):
     """Takes part in a series during one call of ``Trainer.fit``."""
 
-    _limits: Limits
+    _limits: FitLimits
     _optimizers: _Optimizers
     _series_steps = 0
     """The steps that the series had left when the site opened."""
@@ -75,7 +75,7 @@ class LightningCallback(RoundDriver):
     def run(self, fit: Callable[[], Any]) -> Any:
         """Call the Trainer's own ``fit`` with this callback attached, and close the site."""
         trainer = self._trainer
-        self._limits = Limits(trainer)
+        self._limits = FitLimits(trainer)
         self._optimizers = _Optimizers()
         trainer.callbacks.append(self)
         try:

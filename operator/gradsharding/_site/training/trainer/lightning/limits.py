@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _CHECKPOINT_KEY = "gradsharding"
 
 
-class Limits:
+class FitLimits:
     """The limits and schedules of one call of ``Trainer.fit``. To a ``Site``, it is the scheduler.
 
     Attributes:
