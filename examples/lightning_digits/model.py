@@ -34,4 +34,5 @@ class Classifier(LightningModule):
 
 if __name__ == "__main__":
     torch.manual_seed(0)
-    save_model(Classifier(), "initial.safetensors")
+    # Only the network, so that a loss's class weights would stay at each site.
+    save_model(Classifier().layers, "initial.safetensors")

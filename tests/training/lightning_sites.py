@@ -79,9 +79,54 @@ class Validating(Regression):
         self.log("error", loss_of(self.net, batch))
 
 
+class TwoOptimizers(Regression):
+    """Steps each layer with its own optimizer, which equals one optimizer for both."""
+
+    def __init__(self, *, is_wrapped=True):
+        super().__init__()
+        self.automatic_optimization = False
+        self._is_wrapped = is_wrapped
+
+    def configure_optimizers(self):
+        return [sgd(self.net[0].parameters()), sgd(self.net[2].parameters())]
+
+    def training_step(self, batch):
+        self.zero_grad()
+        self.manual_backward(loss_of(self.net, batch))
+        for optimizer in self.optimizers(use_pl_optimizer=self._is_wrapped):
+            optimizer.step()
+
+
+class AtStep(lightning.Callback):
+    """Calls a function before the batch that follows a number of steps."""
+
+    def __init__(self, step, function):
+        self._step = step
+        self._function = function
+
+    def on_train_batch_start(self, trainer, *_):
+        if trainer.global_step == self._step:
+            self._function(trainer)
+
+
 def linear(optimizer, trainer):
     total = trainer.estimated_stepping_batches
     return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / total)
+
+
+def one_cycle(optimizer, trainer):
+    return torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.05, trainer.estimated_stepping_batches)
+
+
+def rates_of(schedule, steps):
+    optimizer = sgd(network().parameters())
+    scheduler = schedule(optimizer, lightning.Trainer(**QUIET, max_epochs=-1, max_steps=steps))
+    rates = []
+    for _ in range(steps):
+        rates.append(optimizer.param_groups[0]["lr"])
+        optimizer.step()
+        scheduler.step()
+    return rates
 
 
 def federated(series, name="north", *, steps=3, options=None, package=lightning, **settings):

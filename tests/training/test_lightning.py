@@ -22,8 +22,10 @@ from lightning.pytorch import callbacks, strategies  # noqa: E402
 from lightning.pytorch.utilities.exceptions import SIGTERMException  # noqa: E402
 from training.lightning_sites import (  # noqa: E402
     QUIET,
+    AtStep,
     Regression,
     Steps,
+    TwoOptimizers,
     Validating,
     assert_final,
     examples,
@@ -33,29 +35,12 @@ from training.lightning_sites import (  # noqa: E402
     loader,
     loss_of,
     network,
-    sgd,
+    one_cycle,
+    rates_of,
 )
 
 # Lightning's advice depends on the machine's cores and GPUs, and it uses deprecated functions.
 pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::pytorch_lightning")
-
-
-class TwoOptimizers(Regression):
-    """Steps each layer with its own optimizer, which equals one optimizer for both."""
-
-    def __init__(self, *, is_wrapped=True):
-        super().__init__()
-        self.automatic_optimization = False
-        self._is_wrapped = is_wrapped
-
-    def configure_optimizers(self):
-        return [sgd(self.net[0].parameters()), sgd(self.net[2].parameters())]
-
-    def training_step(self, batch):
-        self.zero_grad()
-        self.manual_backward(loss_of(self.net, batch))
-        for optimizer in self.optimizers(use_pl_optimizer=self._is_wrapped):
-            optimizer.step()
 
 
 class OldName(Steps, pytorch_lightning.LightningModule):
@@ -76,33 +61,6 @@ class PickledData(lightning.LightningDataModule):
     def train_dataloader(self):
         self.pickled = pickle.dumps(self)
         return loader()
-
-
-class AtStep(lightning.Callback):
-    """Calls a function before the batch that follows a number of steps."""
-
-    def __init__(self, step, function):
-        self._step = step
-        self._function = function
-
-    def on_train_batch_start(self, trainer, *_):
-        if trainer.global_step == self._step:
-            self._function(trainer)
-
-
-def one_cycle(optimizer, trainer):
-    return lr_scheduler.OneCycleLR(optimizer, 0.05, trainer.estimated_stepping_batches)
-
-
-def rates_of(schedule, steps):
-    optimizer = sgd(network().parameters())
-    scheduler = schedule(optimizer, lightning.Trainer(**QUIET, max_epochs=-1, max_steps=steps))
-    rates = []
-    for _ in range(steps):
-        rates.append(optimizer.param_groups[0]["lr"])
-        optimizer.step()
-        scheduler.step()
-    return rates
 
 
 @pytest.mark.parametrize(
@@ -145,26 +103,11 @@ def test_two_ranks_equal_a_plain_loop(start_series, tmp_path):
     for rank in (0, 1):
         saved = dict(torch.load(tmp_path / f"rank-{rank}.pt"))
         torch.testing.assert_close(saved, final, rtol=0, atol=0)
+    for name in ("final.ckpt", "last.ckpt"):
+        assert_final(Regression.load_from_checkpoint(tmp_path / "saved" / name), series, 2)
     assert header_of(series, 1)["num_examples"] == "16"
     error = loss_of(network(), examples(8, seed=5).tensors).item()
     assert series.evaluation(0, "north").metrics == pytest.approx({"error": error})
-
-
-@pytest.mark.parametrize(
-    ("schedule", "settings"), [(linear, {"max_epochs": -1}), (one_cycle, {"max_epochs": 1})]
-)
-def test_schedule_spans_the_series_and_then_holds(start_series, caplog, schedule, settings):
-    series = start_series(network(), ["north"], 2)
-    module = Regression(schedule)
-    extend = AtStep(1, lambda _trainer: series.change(rounds=3))
-    federated(series, callbacks=[extend], **settings).fit(module, loader())
-
-    planned = rates_of(schedule, 6)
-    assert module.rates == planned + planned[-1:] * 3
-    assert min(module.rates) > 0
-    (message,) = told(caplog)
-    assert "outgrown the 6 steps" in message
-    assert_final(module, series, 3)
 
 
 def test_schedule_over_epochs_spans_the_series(start_series, caplog):
@@ -359,6 +302,7 @@ def test_secure_series_trains_without_checkpoints(start_series, tmp_path):
     [
         ({"callbacks": [callbacks.EMAWeightAveraging()]}, "EMAWeightAveraging"),
         ({"callbacks": [callbacks.StochasticWeightAveraging(0.1)]}, "StochasticWeightAveraging"),
+        ({"callbacks": [callbacks.ModelPruning("l1_unstructured")]}, "ModelPruning"),
         ({"callbacks": [callbacks.LearningRateFinder()]}, "LearningRateFinder"),
         ({"strategy": "ddp_spawn", "devices": 2}, "spawns"),
         ({"strategy": "ddp_fork", "devices": 2}, "spawns"),

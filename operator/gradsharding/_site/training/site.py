@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -21,6 +21,7 @@ from gradsharding._site.federation.federation import Federation
 from gradsharding._site.in_process.messages import log, report, tell
 from gradsharding._site.in_process.offer import Offer
 from gradsharding._site.in_process.participant import Participant
+from gradsharding._site.training.class_weights import keeping_class_weights
 from gradsharding._site.training.current_round import Round
 from gradsharding._site.training.exchange import Exchange, Interrupted
 from gradsharding._site.training.invitation import INVITATION_VARIABLE, announce
@@ -169,6 +170,7 @@ class Site:
         state_dir = state_dir or os.environ.get("GRADSHARDING_STATE_DIR") or None
         identity = identity or os.environ.get("GRADSHARDING_IDENTITY") or None
         roster = roster or os.environ.get("GRADSHARDING_ROSTER") or None
+        self._model = model
         self._overlaps = overlap
         self._overlap_share = overlap_share
         self._warns_of_late_merge = overlap_share < 1
@@ -470,7 +472,9 @@ class Site:
         return self._receive(as_evaluator=as_evaluator)
 
     def _load(self, offer: Offer) -> None:
-        self._weights.load(offer)
+        is_first = not self._weights.shared
+        with keeping_class_weights(self._model) if is_first else nullcontext():
+            self._weights.load(offer)
         if self._on_first_model is not None:
             self._on_first_model(offer)
             self._on_first_model = None

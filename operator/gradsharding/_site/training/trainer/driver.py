@@ -107,6 +107,7 @@ class TrainerDriver(ABC):
         self._loss = RoundLoss()
         if self._round is not None:
             self._check_step_limit(self._round)
+            self._set_learning_rate(self._round)
             self._announce(self._round)
         if self._site.wants_evaluation:
             self._submit_evaluation()
@@ -128,9 +129,11 @@ class TrainerDriver(ABC):
                 f"series before, {remedy}"
             )
 
-    def _announce(self, current: Round) -> None:
+    def _set_learning_rate(self, current: Round) -> None:
         if self._learning_rate is not None:
             self._learning_rate.follow(current.settings)
+
+    def _announce(self, current: Round) -> None:
         if self._on_round is not None:
             self._on_round(current)
         else:

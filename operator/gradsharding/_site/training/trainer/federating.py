@@ -81,13 +81,16 @@ def federate(
         ValueError: ``steps`` is not positive, ``overlap_share`` is out of range, or the trainer is
             already federated.
         SettingsError: The trainer uses DeepSpeed, FSDP1, a schedule-free optimizer, a strategy that
-            spawns, or a callback that averages or tunes, or the training set has no length and
-            ``num_examples`` is not given.
+            spawns, or a callback that averages, prunes or tunes. Or its ``fit`` is running, its
+            Lightning is incompatible, or the training set has no length and ``num_examples`` is
+            not given.
         UpdateError: ``num_examples`` is invalid.
     """
     is_lightning = lightning.package_of(trainer) is not None
     with recording_usage_errors():
         if is_lightning:
+            lightning.check_private_names(trainer)
+            lightning.check_not_fitting(trainer)
             lightning.check_strategy(trainer)
             lightning.check_callbacks(trainer)
         else:

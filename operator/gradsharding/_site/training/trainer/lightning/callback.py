@@ -22,11 +22,14 @@ from gradsharding._site.training.trainer.driver import (
     refuse_in_secure_series,
 )
 from gradsharding._site.training.trainer.learning_rate import LearningRateFollower
+from gradsharding._site.training.trainer.lightning.checkpoints import CheckpointFiles
 from gradsharding._site.training.trainer.lightning.limits import FitLimits
-from gradsharding._site.training.trainer.lightning.patching import LocalFunction
+from gradsharding._site.training.trainer.lightning.patching import LocalFunction, preceded, replaced
+from gradsharding._site.training.trainer.lightning.schedules import Schedules
 from gradsharding._site.training.trainer.lightning.scoring import mean_over_ranks, validate
 from gradsharding._site.training.trainer.lightning.setups import (
     check_callbacks,
+    check_has_optimizer,
     package_of,
     size_of,
 )
@@ -38,6 +41,7 @@ if TYPE_CHECKING:
     from gradsharding._site.training.current_round import Round
 
 _BATCH_END = "on_train_batch_end"
+_CHECKPOINT_KEY = "gradsharding"
 
 
 class _Optimizers:
@@ -60,11 +64,14 @@ class LightningCallback(TrainerDriver):
     """Takes part in a series during one call of ``Trainer.fit``."""
 
     _limits: FitLimits
+    _schedules: Schedules
     _optimizers: _Optimizers
+    _files: CheckpointFiles
     _series_steps = 0
     """The steps that the series had left when the site opened."""
     _global_step = 0
     """The Trainer's count before the current batch."""
+    _epochs_since_batch = 0
     _has_stepped = False
     _moves_batch_end = False
 
@@ -76,12 +83,16 @@ class LightningCallback(TrainerDriver):
         """Call the Trainer's own ``fit`` with this callback attached, and close the site."""
         trainer = self._trainer
         self._limits = FitLimits(trainer)
+        self._schedules = Schedules(trainer, self._limits)
         self._optimizers = _Optimizers()
+        self._files = CheckpointFiles(trainer, self._warn)
+        validation_epochs = trainer.check_val_every_n_epoch
         trainer.callbacks.append(self)
         try:
             with self._open_site, self._limits.following():
                 return fit()
         finally:
+            trainer.check_val_every_n_epoch = validation_epochs
             trainer.callbacks = [each for each in trainer.callbacks if each is not self]
 
     def setup(self, trainer: Any, module: Any, **_: Any) -> None:
@@ -91,7 +102,7 @@ class LightningCallback(TrainerDriver):
         others = [each for each in trainer.callbacks if each is not self]
         savers = trainer.checkpoint_callbacks
         trainer.callbacks = [*(each for each in others if each not in savers), self, *savers]
-        site = self._open(module, self._optimizers, self._limits)
+        site = self._open(module, self._optimizers, self._schedules)
         if site.is_secure:
             has_scaler = getattr(trainer.precision_plugin, "scaler", None) is not None
             refuse_in_secure_series(
@@ -108,17 +119,26 @@ class LightningCallback(TrainerDriver):
 
     def on_load_checkpoint(self, _trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
         """Continue the checkpoint's plan."""
-        self._limits.restore(checkpoint, self._series_steps)
+        saved = checkpoint.get(_CHECKPOINT_KEY, {})
+        self._limits.restore(saved, checkpoint, self._series_steps)
+        self._schedules.recorded = saved.get("rates", {})
+        self._files.global_paths = set(saved.get("global_paths", ()))
 
     def on_save_checkpoint(self, _trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
         """Add the plan to a checkpoint."""
-        self._limits.save(checkpoint)
+        checkpoint[_CHECKPOINT_KEY] = {
+            **self._limits.saved(),
+            "rates": self._schedules.recorded,
+            "global_paths": sorted(self._files.global_paths),
+        }
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """Load the first global model, over the weights of any checkpoint."""
         self._optimizers.optimizers = list(trainer.optimizers)
         with recording_usage_errors():
+            check_has_optimizer(trainer)
             check_optimizer(self._optimizers)
+            self._schedules.check_length()
             if self._num_examples is None:
                 loaders = trainer.fit_loop._combined_loader.flattened
                 self._num_examples = checked_count(size_of(loaders))
@@ -127,6 +147,8 @@ class LightningCallback(TrainerDriver):
         self._moves_batch_end = _BATCH_END not in vars(module)  # the user's own patch must stay
         if self._moves_batch_end:
             self._open_site.callback(vars(module).pop, _BATCH_END, None)
+        for stopper in trainer.early_stopping_callbacks:
+            self._check_once_per_round(stopper)
         self._global_step = trainer.global_step
         # ``global_step`` misses the optimizers of ``self.optimizers(use_pl_optimizer=False)``.
         for optimizer in trainer.optimizers:
@@ -136,6 +158,8 @@ class LightningCallback(TrainerDriver):
         self._site._should_interrupt = lambda: trainer.received_sigterm
         with self._leaving_if_interrupted():
             self._load_next_model()
+        # No hook of a callback gets the file's name, and none runs for ``save_weights_only``.
+        self._open_site.enter_context(preceded(trainer, "save_checkpoint", self._record_file))
         if self._round is not None:
             self._report_late_start(self._round, trainer.global_step, "pass ckpt_path to fit")
             return
@@ -143,14 +167,18 @@ class LightningCallback(TrainerDriver):
         if self._site._offer is not None and not self._site._offer.only_scores:
             self._warn(ALREADY_FINISHED)
 
+    def on_train_epoch_start(self, *_: Any) -> None:
+        """Count the epoch as empty, until it has a batch."""
+        self._epochs_since_batch += 1
+
     def on_train_batch_start(self, *_: Any) -> None:
-        """Prepare to hold the learning rate."""
-        limits = self._limits
-        limits.before_batch()
-        if limits.follows_series and limits.schedulers and limits.steps >= limits.planned_steps:
+        """Record the learning rate, or prepare to hold its schedule."""
+        self._epochs_since_batch = 0
+        self._schedules.before_batch()
+        if self._schedules.is_outgrown:
             self._warn_once(
-                f"the series has outgrown the {limits.planned_steps} steps for which the learning "
-                "rate schedule was planned, so this site holds the last rate"
+                f"the series has outgrown the {self._limits.planned_steps} steps for which the "
+                "learning rate schedule was planned, so this site reuses earlier rates"
             )
 
     def on_train_batch_end(self, _trainer: Any, module: Any, outputs: Any, *batch: Any) -> None:
@@ -161,11 +189,14 @@ class LightningCallback(TrainerDriver):
         if isinstance(loss, torch.Tensor):
             self._loss.add(loss.mean())
         self._finish_batch_of(module, outputs, *batch)
-        self._limits.after_batch()
-        if not self._pop_step():
+        self._schedules.after_batch()
+        has_stepped = self._pop_step()
+        if has_stepped:
+            self._limits.steps += 1
+        self._schedules.prepare_rates()
+        if not has_stepped:
             return
         self._steps_taken += 1
-        self._limits.steps += 1
         with self._leaving_if_interrupted():
             if current.should_stop() or self._steps_taken == self._steps:
                 self._submit_update()
@@ -178,16 +209,38 @@ class LightningCallback(TrainerDriver):
     def on_train_epoch_end(self, *_: Any) -> None:
         """Go on, if the series does."""
         if self._round is not None:
+            self._limits.check_progress(self._epochs_since_batch)
             self._limits.allow_epoch()
 
     def on_train_end(self, *_: Any) -> None:
-        """Handle a stop within a round, such as by ``max_steps`` or early stopping."""
-        if self._round is None or not self._steps_taken:
-            return
-        with self._leaving_if_interrupted():
-            self._submit_update()
-            if self._round.number == self._round.rounds:
-                self._load_next_model()
+        """Handle a stop within a round, such as by ``max_steps`` or early stopping. Then save."""
+        if self._round is not None and self._steps_taken:
+            with self._leaving_if_interrupted():
+                self._submit_update()
+                if self._round.number == self._round.rounds:
+                    self._load_next_model()
+        if self._round is None:
+            self._files.save_final_model()
+
+    def _record_file(self, filepath: Any, *_: Any, **__: Any) -> None:
+        is_final = self._round is None
+        # With overlap, a round starts from the site's own model.
+        is_untrained = not self._steps_taken and not self._site._overlaps
+        self._files.record(filepath, is_global=is_final or is_untrained, is_final=is_final)
+
+    def _check_once_per_round(self, stopper: Any) -> None:
+        """Compare like with like, since each global model sets the site's own validation back."""
+        check = stopper._run_early_stopping_check
+        last_checked: object = object()
+
+        def check_if_first(trainer: Any) -> None:
+            nonlocal last_checked
+            if last_checked is not self._round:
+                last_checked = self._round
+                check(trainer)
+
+        patch = replaced(stopper, "_run_early_stopping_check", check_if_first)
+        self._open_site.enter_context(patch)
 
     def _finish_batch_of(self, module: Any, *arguments: Any) -> None:
         """Run the module's hook now. Lightning would run it later, on the next global model."""
@@ -216,13 +269,17 @@ class LightningCallback(TrainerDriver):
             raise package_of(self._trainer).utilities.exceptions.SIGTERMException from None
 
     def _follow_rate(self, setting: str) -> LearningRateFollower:
-        schedulers = self._limits.schedulers
+        schedulers = self._schedules.schedulers
         if len(schedulers) != 1:
             raise SettingsError(
                 f"lr_setting needs one LambdaLR schedule, but the module has {len(schedulers)}: "
                 "return one from configure_optimizers, or set the rate in on_round"
             )
         return LearningRateFollower(schedulers[0], setting, self._warn)
+
+    def _set_learning_rate(self, current: Round) -> None:
+        super()._set_learning_rate(current)
+        self._schedules.start_round(self._steps_left(current.number, current.rounds))
 
     def _is_first_rank(self) -> bool:
         return bool(self._trainer.is_global_zero)

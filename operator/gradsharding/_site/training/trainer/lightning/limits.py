@@ -7,36 +7,41 @@ length first. They rise only when they would end the training too soon: the seri
 
 from __future__ import annotations
 
-import copy
 import math
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from gradsharding._site.training.trainer.learning_rate import set_rate
 from gradsharding._site.training.trainer.lightning.patching import preceded, replaced
+from gradsharding.errors import SettingsError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_CHECKPOINT_KEY = "gradsharding"
+_DEFAULT_EPOCHS = 1000
+"""Lightning's ``max_epochs`` for a Trainer without limits."""
+_MIN_EMPTY_EPOCHS = 3
 
 
 class FitLimits:
-    """The limits and schedules of one call of ``Trainer.fit``. To a ``Site``, it is the scheduler.
+    """The limits of one call of ``Trainer.fit``.
 
     Attributes:
         follows_series: Whether the user has left ``max_steps`` unset.
+        own_epochs: The script's own ``max_epochs``.
+        own_steps: The steps of those epochs. 0 for a stream, after resuming, or with ``max_steps``.
         planned_steps: The steps for which the schedules were planned.
         steps: The batches that have stepped an optimizer, also before a checkpoint.
     """
 
     def __init__(self, trainer: Any) -> None:
         self.follows_series: bool = trainer.max_steps == -1
+        self.own_epochs: int = _DEFAULT_EPOCHS if trainer.max_epochs is None else trainer.max_epochs
+        self.own_steps = 0
         self.planned_steps = 0
         self.steps = 0
         self._trainer = trainer
         self._loop = trainer.fit_loop
-        self._held: tuple[dict[str, Any], list[float]] | None = None
+        self._needs_epochs = False
 
     @contextmanager
     def following(self) -> Iterator[None]:
@@ -46,11 +51,13 @@ class FitLimits:
         if not self.follows_series:
             yield
             return
-        loop.max_epochs = -1  # or Lightning warns that it is unset
+        loop.max_epochs = self.own_epochs  # for ``setup``. Lightning would warn if it were unset
         try:
             with (
-                # No hook runs at these two moments.
+                # No hook runs at these moments.
                 preceded(self._trainer.strategy, "setup_optimizers", self._plan_epochs),
+                # ``estimated_stepping_batches`` calls this one, if ``setup`` already reads it.
+                preceded(loop, "setup_data", self._plan_epochs),
                 preceded(loop, "run", self._allow_start),
                 # With ``max_steps``, resuming at the end of an epoch would repeat a batch.
                 replaced(loop, "_iteration_based_training", lambda: False),
@@ -61,14 +68,18 @@ class FitLimits:
             loop.epoch_loop.min_steps, loop.epoch_loop.max_steps = own[2:]
 
     def plan(self, steps: int) -> None:
-        """Set both limits. The epochs are only a bound, until the loader's length is known."""
+        """Set the steps. The epochs stay the script's own until a schedule may need them."""
         self.planned_steps = steps
         if self.follows_series:
             self._loop.epoch_loop.max_steps = steps
-            self._loop.max_epochs = steps
+            self._needs_epochs = True
 
-    def _plan_epochs(self) -> None:
+    def _plan_epochs(self, *_: Any) -> None:
+        if not self._needs_epochs:
+            return
+        self._needs_epochs = False
         trainer = self._trainer
+        self._loop.max_epochs = self.planned_steps  # a bound, unless the loader's length is known
         # A loader that is set up now would not get its state from the checkpoint.
         if trainer.ckpt_path is not None:
             return
@@ -76,6 +87,7 @@ class FitLimits:
         if 0 < trainer.num_training_batches < math.inf:
             per_epoch = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
             self._loop.max_epochs = math.ceil(self.planned_steps / per_epoch)
+            self.own_steps = self.own_epochs * per_epoch
 
     def _allow_start(self) -> None:
         self.allow_step()
@@ -93,58 +105,37 @@ class FitLimits:
             needed = self._loop.epoch_progress.current.processed + 1
             self._loop.max_epochs = max(self._loop.max_epochs, needed)
 
+    def check_progress(self, empty_epochs: int) -> None:
+        """Raise SettingsError once the script itself would have stopped waiting for a batch."""
+        is_limited = self.follows_series and self.own_epochs != -1
+        if is_limited and empty_epochs >= max(self.own_epochs, _MIN_EMPTY_EPOCHS):
+            raise SettingsError(
+                f"the training data has had no batch in {empty_epochs} epochs in a row: pass "
+                "a loader that starts again in each epoch, not an iterator, or set max_epochs=-1 "
+                "to wait for a live stream"
+            )
+
     def stop(self) -> None:
         """End the training, whatever minimum the user has set."""
         self._trainer.should_stop = True
+        self._trainer.check_val_every_n_epoch = 1  # a saver needs the final model's score
         self._loop.min_epochs = 0
         self._loop.epoch_loop.min_steps = None
 
-    def save(self, checkpoint: dict[str, Any]) -> None:
-        """Record the plan, because some schedules restore their length and others do not."""
-        checkpoint[_CHECKPOINT_KEY] = {
+    def saved(self) -> dict[str, int]:
+        """Return the plan, because some schedules restore their length and others do not."""
+        return {
             "steps": self.steps,
             "planned_steps": self.planned_steps,
             "max_epochs": self._loop.max_epochs,
         }
 
-    def restore(self, checkpoint: dict[str, Any], steps_left: int) -> None:
+    def restore(self, saved: dict[str, Any], checkpoint: dict[str, Any], steps_left: int) -> None:
         """Continue a checkpoint's plan. One from outside a series gets the series' steps added."""
-        saved = checkpoint.get(_CHECKPOINT_KEY, {})
         self.steps = saved.get("steps", checkpoint.get("global_step", 0))
         self.plan(saved.get("planned_steps", self.steps + steps_left))
         if self.follows_series:
             epochs = saved.get("max_epochs", self.planned_steps)
             self._loop.max_epochs = max(epochs, checkpoint.get("epoch", 0) + 1)
-
-    @property
-    def schedulers(self) -> list[Any]:
-        """The module's learning rate schedulers."""
-        return [config.scheduler for config in self._trainer.lr_scheduler_configs]
-
-    def before_batch(self) -> None:
-        """From the last planned step on, record the schedules: past it, they give zero or raise."""
-        if self.follows_series and self.schedulers and self.steps + 1 >= self.planned_steps:
-            rates = [float(group["lr"]) for group in self._groups()]
-            self._held = (copy.deepcopy(self.state_dict()), rates)
-
-    def after_batch(self) -> None:
-        """Undo what the batch has done to recorded schedules."""
-        if self._held is not None:
-            state, rates = self._held
-            self._held = None
-            self.load_state_dict(state)
-            for group, rate in zip(self._groups(), rates, strict=False):
-                set_rate(group, rate)
-
-    def _groups(self) -> list[dict[str, Any]]:
-        return [group for each in self._trainer.optimizers for group in each.param_groups]
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the position of all schedules."""
-        return {"steps": self.steps, "schedules": [each.state_dict() for each in self.schedulers]}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Return all schedules to a position."""
-        self.steps = state["steps"]
-        for scheduler, position in zip(self.schedulers, state["schedules"], strict=True):
-            scheduler.load_state_dict(position)
+            self._needs_epochs = False
+            self.own_steps = 0

@@ -39,12 +39,12 @@ def replaced(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator
         setattr(owner, name, method)
 
 
-def preceded(owner: Any, name: str, hook: Callable[[], None]) -> AbstractContextManager[None]:
-    """Call a hook before each call of a method within the block."""
+def preceded(owner: Any, name: str, hook: Callable[..., None]) -> AbstractContextManager[None]:
+    """Call a hook with the same arguments before each call of a method within the block."""
     method = getattr(owner, name)
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        hook()
+        hook(*args, **kwargs)
         return method(*args, **kwargs)
 
     return replaced(owner, name, call)
