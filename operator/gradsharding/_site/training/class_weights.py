@@ -33,5 +33,5 @@ def keeping_class_weights(model: torch.nn.Module) -> Iterator[None]:
 
 def _are_equal(weights: torch.Tensor) -> bool:
     if weights.numel() == 1:  # the positive class's, whereas the negative class has the weight 1
-        return weights.item() == 1
+        return bool(weights.item() == 1)
     return len(weights.unique()) == 1
