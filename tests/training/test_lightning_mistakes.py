@@ -109,15 +109,31 @@ def test_placeholder_for_a_sites_class_weights_is_refused(start_series):
     assert not series.has_update(1, "north")
 
 
-def test_placeholder_for_one_positive_weight_is_refused_in_any_loop(start_series):
-    def model(weight):
-        loss = nn.BCEWithLogitsLoss(pos_weight=torch.tensor(weight))
+@pytest.mark.parametrize("own", [7.0, [7.0, 7.0], [2.0, 7.0]], ids=str)
+def test_placeholder_for_positive_weights_is_refused_in_any_loop(start_series, own):
+    def model(weights):
+        losses = {name: nn.BCEWithLogitsLoss(pos_weight=weights) for name in ("loss", "score")}
+        return nn.ModuleDict({"net": network(), **losses})
+
+    weights = torch.tensor(own)
+    series = start_series(model(torch.ones_like(weights)), ["north"], 1)
+    site = Site(nn.DataParallel(model(weights)), **series.arguments("north"))
+    with site, pytest.raises(UpdateError, match=r"'loss\.pos_weight', 'score\.pos_weight'"):
+        next(site.rounds())
+    assert weights.tolist() == own
+
+
+def test_other_buffers_of_a_loss_are_loaded(start_series):
+    def model(center):
+        loss = nn.MSELoss()
+        loss.register_buffer("center", torch.tensor(center))
         return nn.ModuleDict({"net": network(), "loss": loss})
 
-    series = start_series(model(1.0), ["north"], 1)
-    site = Site(model(7.0), **series.arguments("north"))
-    with site, pytest.raises(UpdateError, match=r"loss\.pos_weight"):
+    series = start_series(model([0.0, 0.0]), ["north"], 1)
+    resumed = model([0.1, 0.2])
+    with Site(resumed, **series.arguments("north")) as site:
         next(site.rounds())
+    assert resumed.loss.center.tolist() == [0, 0]
 
 
 @pytest.mark.parametrize(
