@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 import torch
+from support.e2e.waiting import wait_for
 from torch.utils.data import DataLoader, TensorDataset
+from training.live_series import PATIENCE
 from training.trainers import told
 
 pytest.importorskip("lightning", reason="`make torch-oldest` has no Lightning")
@@ -197,6 +199,44 @@ def test_global_best_stays_after_resuming(start_series, tmp_path, caplog):
 
     assert_holds(saver.best_model_path, series, 1)
     assert told(caplog) == []
+
+
+def test_added_rounds_replace_the_final_model_as_the_best(start_series, tmp_path):
+    def saving():
+        return ModelCheckpoint(tmp_path, monitor="error", save_last=True)
+
+    series = start_series(network(), ["north"], 1)
+    fit(series, BestAt(2), saving())
+    series.wait()
+    series.change(rounds=2)
+    wait_for("round 2", lambda: series.is_collecting(2), PATIENCE)
+    saver = saving()
+    fit(series, BestAt(2), saver, ckpt_path=tmp_path / "last.ckpt")
+    assert_holds(saver.best_model_path, series, 2)
+
+
+def test_several_savers_keep_naming_the_final_model(start_series, tmp_path, caplog):
+    series = start_series(network(), ["north"], 2)
+    savers = [
+        ModelCheckpoint(tmp_path, "lowest", monitor="error", save_last=True),
+        ModelCheckpoint(tmp_path, "first", monitor="step", save_weights_only=True),
+        ModelCheckpoint(tmp_path / "periodic", every_n_train_steps=3),
+    ]
+    trainer = fit(series, BestAt(6), *savers)
+    for name in ("final.ckpt", "last.ckpt"):
+        trainer.validate(BestAt(), loader(4), ckpt_path=tmp_path / name, verbose=False)
+        for saver in savers:
+            assert_holds(saver.best_model_path, series, 2)
+
+    assert names_in(tmp_path) == [
+        "final.ckpt",
+        "first.ckpt",
+        "last.ckpt",
+        "lowest.ckpt",
+        "periodic",
+    ]
+    assert "optimizer_states" in torch.load(tmp_path / "final.ckpt")
+    assert len(told(caplog)) == 2
 
 
 def test_site_that_leaves_early_keeps_its_best(start_series, tmp_path):

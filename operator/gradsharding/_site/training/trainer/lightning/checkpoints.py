@@ -26,6 +26,8 @@ class CheckpointFiles:
         self._final_paths: set[str] = set()
         self._trainer = trainer
         self._warn = warn
+        # Our own files are not recorded, or ``final.ckpt`` would stay the best if rounds are added.
+        self._save = trainer.save_checkpoint
 
     def record(self, path: str, *, is_global: bool, is_final: bool) -> None:
         """Note a file that is about to be written. It may replace another of the same name."""
@@ -42,20 +44,33 @@ class CheckpointFiles:
         trainer = self._trainer
         if trainer.fast_dev_run:
             return
-        for saver in trainer.checkpoint_callbacks:
-            if not isinstance(saver, package_of(trainer).callbacks.ModelCheckpoint):
-                continue
-            has_best = realpath(saver.best_model_path) in self.global_paths
-            # Without ``sync_dist``, the ranks may prefer different files, but all must save.
-            needs_best = trainer.strategy.broadcast(saver.save_top_k != 0 and not has_best)
-            if needs_best:
-                self._save_as_best(saver)
-            # Loading the last file restores the ``best_model_path`` in it, so that must be new too.
-            is_outdated = needs_best or realpath(saver.last_model_path) not in self._final_paths
+        kind = package_of(trainer).callbacks.ModelCheckpoint
+        savers = [each for each in trainer.checkpoint_callbacks if isinstance(each, kind)]
+        # Loading a file restores every saver's ``best_model_path``, so name all before saving any.
+        renamed = [saver for saver in savers if self._lacks_global_best(saver)]
+        for saver in renamed:
+            self._name_final_as_best(saver)
+        for path in sorted({saver.best_model_path for saver in renamed}):
+            sharing = [saver for saver in renamed if saver.best_model_path == path]
+            self._save(path, weights_only=all(saver.save_weights_only for saver in sharing))
+            self._warn(
+                "Lightning's best checkpoint was not a global model of this run, so "
+                f"best_model_path now names the final one: {path}"
+            )
+        for saver in savers:
+            is_outdated = renamed or not self._is_among(saver.last_model_path, self._final_paths)
             if saver.last_model_path and is_outdated:  # without one, the saver itself writes it
                 self._save_as_last(saver)
 
-    def _save_as_best(self, saver: Any) -> None:
+    def _lacks_global_best(self, saver: Any) -> bool:
+        has_global_best = self._is_among(saver.best_model_path, self.global_paths)
+        return saver.save_top_k != 0 and not has_global_best
+
+    def _is_among(self, path: str, paths: set[str]) -> bool:
+        """Let rank 0 decide, since all must save. The others may prefer or see other files."""
+        return bool(self._trainer.strategy.broadcast(realpath(path) in paths))
+
+    def _name_final_as_best(self, saver: Any) -> None:
         trainer = self._trainer
         path = saver.format_checkpoint_name({}, "final")
         version = 1
@@ -64,13 +79,8 @@ class CheckpointFiles:
             version += 1
         saver.best_model_path = path
         saver.best_model_score = trainer.callback_metrics.get(saver.monitor, saver.best_model_score)
-        trainer.save_checkpoint(path, saver.save_weights_only)
-        self._warn(
-            "Lightning's best checkpoint was not a global model of this run, so best_model_path "
-            f"now names the final one: {path}"
-        )
 
     def _save_as_last(self, saver: Any) -> None:
         if saver.save_last == "link":  # or the write could replace the link's target
             self._trainer.strategy.remove_checkpoint(saver.last_model_path)
-        self._trainer.save_checkpoint(saver.last_model_path, saver.save_weights_only)
+        self._save(saver.last_model_path, saver.save_weights_only)
