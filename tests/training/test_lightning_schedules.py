@@ -17,6 +17,7 @@ from training.lightning_sites import (  # noqa: E402
     QUIET,
     AtStep,
     Regression,
+    TwoOptimizers,
     assert_final,
     federated,
     linear,
@@ -117,9 +118,20 @@ def twice(rates):
         (decay_over(3, start=0.7), "epoch"),
         (cosine_over(3), "epoch"),
         (cosine_over(2), "epoch"),
+        (decay_over(3), "step"),
+        (lambda optimizer, _: lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 4), "step"),
         (warm_up_and(cosine_over(4)), "step"),
     ],
-    ids=["one cycle", "linear", "rounded", "cosine", "0 in the last epoch", "sequential"],
+    ids=[
+        "one cycle",
+        "linear",
+        "rounded",
+        "cosine",
+        "0 in the last epoch",
+        "early",
+        "negative",
+        "sequential",
+    ],
 )
 def test_schedule_that_ends_with_the_scripts_epochs_is_refused(start_series, schedule, interval):
     module = Regression(schedule, interval)
@@ -137,6 +149,8 @@ def test_schedule_that_ends_with_the_scripts_epochs_is_refused(start_series, sch
         lambda: Regression(decay_over(10)),
         lambda: Regression(warm_up_and(cosine_over(8))),
         lambda: Regression(lambda optimizer, _: lr_scheduler.StepLR(optimizer, 1, 0.01), "epoch"),
+        lambda: Regression(cosine_over(2)),
+        lambda: Regression(lambda optimizer, _: lr_scheduler.CyclicLR(optimizer, 0, 0.05, 1)),
         WarmingUp,
         Plateau,
         lambda: Manual(cosine_over(3), "epoch"),
@@ -148,6 +162,8 @@ def test_schedule_that_ends_with_the_scripts_epochs_is_refused(start_series, sch
         "the series' length",
         "sequential",
         "steep",
+        "cosine in cycles",
+        "cycles from 0",
         "warm-up",
         "plateau",
         "manual",
@@ -174,8 +190,12 @@ def test_schedule_may_end_with_a_series_of_the_same_length(start_series):
     assert module.rates == rates_of(three_epochs_of_one_cycle, 6)
 
 
-@pytest.mark.parametrize("max_epochs", [2, 50, -1, None])
-def test_setup_sees_the_scripts_own_epochs(start_series, max_epochs):
+@pytest.mark.parametrize(
+    "limits",
+    [{"max_epochs": 2}, {"max_epochs": 50}, {"max_epochs": -1}, {}, {"max_time": {"hours": 1}}],
+    ids=str,
+)
+def test_setup_sees_the_scripts_own_epochs(start_series, limits):
     seen = []
 
     class Module(Regression):
@@ -189,10 +209,10 @@ def test_setup_sees_the_scripts_own_epochs(start_series, max_epochs):
         def train_dataloader(self):
             return loader(8)
 
-    lightning.Trainer(**QUIET, max_epochs=max_epochs, limit_train_batches=0).fit(Module(), Data())
+    lightning.Trainer(**QUIET, **limits, limit_train_batches=0).fit(Module(), Data())
     module = Module(cosine_over_epochs, "epoch")
     series = start_series(network(), ["north"], 1)
-    federated(series, steps=6, max_epochs=max_epochs).fit(module, Data())
+    federated(series, steps=6, **limits).fit(module, Data())
 
     assert seen[2:] == seen[:2]
     assert module.rates == twice(rates_of(cosine_over(3), 3))
@@ -229,6 +249,28 @@ def test_added_rounds_repeat_the_rates_of_their_share(start_series, caplog, sche
     (message,) = told(caplog)
     assert "outgrown the 6 steps" in message
     assert_final(module, series, 4)
+
+
+def test_added_rounds_repeat_the_rates_of_each_optimizer(start_series):
+    class TwoSchedules(TwoOptimizers):
+        def configure_optimizers(self):
+            first, second = super().configure_optimizers()
+            return [first, second], [linear(first, self.trainer), one_cycle(second, self.trainer)]
+
+        def training_step(self, batch):
+            self.rates.append([each.param_groups[0]["lr"] for each in self.trainer.optimizers])
+            super().training_step(batch)
+            for scheduler in self.lr_schedulers():
+                scheduler.step()
+
+    series = start_series(network(), ["north"], 1)
+    module = TwoSchedules()
+    grow = AtStep(2, lambda _trainer: series.change(rounds=2))
+    federated(series, steps=4, callbacks=[grow]).fit(module, loader())
+
+    for rates, schedule in zip(zip(*module.rates, strict=True), (linear, one_cycle), strict=True):
+        planned = rates_of(schedule, 4)
+        assert list(rates) == pytest.approx(planned + twice(planned[2:]))
 
 
 def test_long_plan_is_repeated_from_a_sample_of_its_rates(start_series, tmp_path):

@@ -12,13 +12,13 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from gradsharding._site.training.trainer.lightning.patching import preceded, replaced
+from gradsharding._site.training.trainer.lightning.setups import package_of
 from gradsharding.errors import SettingsError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 _DEFAULT_EPOCHS = 1000
-"""Lightning's ``max_epochs`` for a Trainer without limits."""
 _MIN_EMPTY_EPOCHS = 3
 
 
@@ -35,7 +35,7 @@ class FitLimits:
 
     def __init__(self, trainer: Any) -> None:
         self.follows_series: bool = trainer.max_steps == -1
-        self.own_epochs: int = _DEFAULT_EPOCHS if trainer.max_epochs is None else trainer.max_epochs
+        self.own_epochs = _own_epochs(trainer)
         self.own_steps = 0
         self.planned_steps = 0
         self.steps = 0
@@ -139,3 +139,12 @@ class FitLimits:
             self._loop.max_epochs = max(epochs, checkpoint.get("epoch", 0) + 1)
             self._needs_epochs = False
             self.own_steps = 0
+
+
+def _own_epochs(trainer: Any) -> int:
+    """Return the ``max_epochs`` that Lightning itself would use, if ``max_steps`` is unset."""
+    if trainer.max_epochs is not None:
+        return int(trainer.max_epochs)
+    timer = package_of(trainer).callbacks.Timer
+    has_max_time = any(isinstance(callback, timer) for callback in trainer.callbacks)
+    return -1 if has_max_time else _DEFAULT_EPOCHS

@@ -156,5 +156,13 @@ def _ends_after(trainer: Any, config: Any, length: int) -> bool:
                 scheduler.step()
     except Exception:  # noqa: BLE001 - a schedule may be the user's own code
         return len(rates) > length  # an earlier error says nothing about the series
+    return _ends_at_zero(rates)
+
+
+def _ends_at_zero(rates: list[float]) -> bool:
+    """Check the last two rates. A schedule that has come back from 0 before is meant to cycle."""
+    peak = max(rates)
     has_vanished = any(after <= before * _ROUNDING for before, after in pairwise(rates[-3:]))
-    return has_vanished and max(rates) > 0
+    positive = [rate > peak * _ROUNDING for rate in rates]
+    falls = sum(before and not after for before, after in pairwise(positive))
+    return peak > 0 and has_vanished and falls == 1
