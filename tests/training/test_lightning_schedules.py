@@ -220,14 +220,48 @@ def test_setup_sees_the_scripts_own_epochs(start_series, limits):
 
 @pytest.mark.parametrize("max_epochs", [2, 50, -1, None])
 def test_estimate_in_setup_has_the_series_length(start_series, max_epochs):
-    class Module(Regression):
-        def setup(self, **_):
-            self._schedule = decay_over(self.trainer.estimated_stepping_batches)
-
-    module = Module()
+    module = PlannedInSetup()
     series = start_series(network(), ["north"], 1)
     federated(series, steps=6, max_epochs=max_epochs).fit(module, loader(8))
-    assert module.rates == rates_of(decay_over(6), 6)
+    assert module.rates == pytest.approx(rates_of(decay_over(6), 6))
+
+
+class PlannedInSetup(Regression):
+    def setup(self, **_):
+        """Unlike most schedules, a LambdaLR does not restore its length from a checkpoint."""
+        total = self.trainer.estimated_stepping_batches
+        self._schedule = lambda optimizer, _: lr_scheduler.LambdaLR(
+            optimizer, lambda step: 1 - step / total
+        )
+
+
+@pytest.mark.parametrize("ckpt_path", ["last", "{}/last.ckpt"])
+def test_estimate_in_setup_has_the_same_length_after_resuming(start_series, tmp_path, ckpt_path):
+    def fit(module, *callbacks, **arguments):
+        callbacks = [*callbacks, ModelCheckpoint(tmp_path, save_last=True, every_n_train_steps=4)]
+        trainer = federated(series, steps=4, enable_checkpointing=True, callbacks=callbacks)
+        trainer.fit(module, loader(), **arguments)
+
+    def crash(_trainer):
+        raise MemoryError
+
+    series = start_series(network(), ["north"], 2)
+    with pytest.raises(MemoryError):
+        fit(PlannedInSetup(), AtStep(6, crash))
+    module = PlannedInSetup()
+    fit(module, ckpt_path=ckpt_path.format(tmp_path))
+    assert module.rates == pytest.approx(rates_of(decay_over(8), 8)[4:])
+
+
+def test_late_site_without_a_last_checkpoint_plans_for_the_remaining_rounds(start_series, tmp_path):
+    series = start_series(network(), ["north"], 2)
+    federated(series, steps=4, max_steps=4).fit(Regression(), loader())
+    wait_for("round 2", lambda: series.is_collecting(2), PATIENCE)
+    module = Regression(cosine)
+    saver = ModelCheckpoint(tmp_path, save_last=True)
+    trainer = federated(series, steps=4, enable_checkpointing=True, callbacks=[saver])
+    trainer.fit(module, loader(), ckpt_path="last")
+    assert module.rates == rates_of(cosine, 4)
 
 
 @pytest.mark.parametrize("schedule", [cosine, linear, one_cycle])

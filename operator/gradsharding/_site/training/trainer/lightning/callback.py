@@ -8,6 +8,7 @@ of that step holds the next global model.
 from __future__ import annotations
 
 from contextlib import contextmanager
+from inspect import signature
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -36,7 +37,8 @@ from gradsharding._site.training.trainer.lightning.setups import (
 from gradsharding.errors import SettingsError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
+    from functools import partial
 
     from gradsharding._site.training.current_round import Round
 
@@ -72,6 +74,7 @@ class LightningCallback(TrainerDriver):
     _global_step = 0
     """The Trainer's count before the current batch."""
     _epochs_since_batch = 0
+    _may_resume = False
     _has_stepped = False
     _moves_batch_end = False
 
@@ -79,17 +82,23 @@ class LightningCallback(TrainerDriver):
         """Give a DataLoader's worker an empty callback, since a site has threads and locks."""
         return package_of(self._trainer).Callback, ()
 
-    def run(self, fit: Callable[[], Any]) -> Any:
+    def run(self, fit: partial[Any]) -> Any:
         """Call the Trainer's own ``fit`` with this callback attached, and close the site."""
         trainer = self._trainer
         self._limits = FitLimits(trainer)
         self._schedules = Schedules(trainer, self._limits)
         self._optimizers = _Optimizers()
         self._files = CheckpointFiles(trainer, self._warn)
+        arguments = signature(fit.func).bind(*fit.args, **fit.keywords).arguments
+        self._may_resume = (arguments.get("ckpt_path") or trainer.ckpt_path) is not None
         validation_epochs = trainer.check_val_every_n_epoch
         trainer.callbacks.append(self)
         try:
-            with self._open_site, self._limits.following():
+            with (
+                self._open_site,
+                self._limits.following(),
+                preceded(trainer.strategy, "setup_optimizers", self._plan_unless_resuming),
+            ):
                 return fit()
         finally:
             trainer.check_val_every_n_epoch = validation_epochs
@@ -113,9 +122,14 @@ class LightningCallback(TrainerDriver):
             )
         offer = site._preview()
         self._series_steps = max(1, self._steps_left(offer.round, offer.rounds))
-        # Some strategies read their checkpoint, and so its plan, only after they have the schedules.
-        is_resuming = trainer.ckpt_path is not None
-        self._limits.plan(offer.rounds * self._steps if is_resuming else self._series_steps)
+        # A checkpoint, and so its plan, is read after ``setup``, or even after the schedules exist.
+        self._limits.plan(offer.rounds * self._steps if self._may_resume else self._series_steps)
+
+    def _plan_unless_resuming(self, *_: Any) -> None:
+        """Plan for the remaining rounds after all, if ``ckpt_path="last"`` has found no file."""
+        trainer = self._trainer
+        if trainer.ckpt_path is None and not trainer.strategy.restore_checkpoint_after_setup:
+            self._limits.plan(self._series_steps)
 
     def on_load_checkpoint(self, _trainer: Any, _module: Any, checkpoint: dict[str, Any]) -> None:
         """Continue the checkpoint's plan."""
@@ -176,9 +190,10 @@ class LightningCallback(TrainerDriver):
         self._epochs_since_batch = 0
         self._schedules.before_batch()
         if self._schedules.is_outgrown:
+            result = "reuses earlier" if self._schedules.recorded else "may train at unsuitable"
             self._warn_once(
                 f"the series has outgrown the {self._limits.planned_steps} steps for which the "
-                "learning rate schedule was planned, so this site reuses earlier rates"
+                f"learning rate schedule was planned, so this site {result} rates"
             )
 
     def on_train_batch_end(self, _trainer: Any, module: Any, outputs: Any, *batch: Any) -> None:
