@@ -39,6 +39,10 @@ class Assignment(NamedTuple):
     value: object
 
 
+type Changes = dict[ModuleType, list[Assignment]]
+"""A worker's values that an import of their module does not reproduce."""
+
+
 def is_own_module(module: object) -> bool:
     """Whether this is one of the user's modules that a worker imports, unlike the script."""
     return type(module) is ModuleType and module.__name__ != "__main__" and is_own(vars(module))
