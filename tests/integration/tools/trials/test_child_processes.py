@@ -90,6 +90,27 @@ def train(weights, site):
     return {"w": weights["w"] + receiving.recv()}, 1
 """
 
+CLASS_AFTER_FUNCTION = """
+import helpers, multiprocessing
+
+helpers.STEP = 5
+
+class Steps:
+    def first(self):
+        return helpers.STEP
+
+def send(steps, connection):
+    assert isinstance(steps, Steps)
+    connection.send(steps.first())
+
+def train(weights, site):
+    receiving, sending = multiprocessing.Pipe()
+    child = multiprocessing.Process(target=send, args=[Steps(), sending])
+    child.start()
+    sending.close()
+    return {"w": weights["w"] + receiving.recv()}, 1
+"""
+
 DRAWING = """
 import helpers, multiprocessing
 
@@ -196,6 +217,10 @@ def test_initializer_passes_on_the_functions_value(folder, owner):
 
 def test_datasets_class_brings_the_current_values_of_its_module(folder):
     assert model_of(DATASET, folder) == 15
+
+
+def test_scripts_function_and_class_share_the_scripts_assignment(folder):
+    assert model_of(CLASS_AFTER_FUNCTION, folder) == 5
 
 
 @pytest.mark.parametrize(

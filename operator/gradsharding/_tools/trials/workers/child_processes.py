@@ -8,12 +8,10 @@ afresh, so it gets the values that an import does not reproduce.
 import os
 import sys
 from importlib.machinery import ModuleSpec
-from inspect import isclass
-from multiprocessing.context import get_spawning_popen
 from multiprocessing.process import BaseProcess
 from multiprocessing.reduction import ForkingPickler
 from types import ModuleType
-from typing import Any, cast
+from typing import Any
 
 from gradsharding._tools.trials.workers.own_modules import Changes, is_own_module
 from gradsharding._tools.trials.workers.packing import LoadFailed, Packer, unpack
@@ -36,11 +34,11 @@ def stand_in_for_script(changes: Changes) -> None:
         if os.getpid() != worker:
             return NotImplemented
         if issubclass(type(value), BaseProcess):
-            vars(value)["_changes"] = _CHANGES
+            vars(value)["_changes"] = _CHANGES if changes else None
+            pickler.packer = Packer()
         if value is _CHANGES:
-            packer = _packer(pickler)
-            packer.changes = changes
-            return _load_changes, (packer.pack(list(changes)),)
+            pickler.packer.changes = changes
+            return _load_changes, (pickler.packer.pack(list(changes)),)
         if issubclass(type(value), DEFINITIONS):
             return _reduce_definition(pickler, value)
         return NotImplemented
@@ -50,22 +48,17 @@ def stand_in_for_script(changes: Changes) -> None:
 
 def _reduce_definition(pickler: Any, value: Any) -> Any:
     is_from_script = value.__module__ == "__main__"
-    if not is_named(value) or not (is_from_script or get_spawning_popen()):
+    is_spawning = hasattr(pickler, "packer")
+    if not is_named(value) or not (is_from_script or is_spawning):
         return NotImplemented
     # A dataset's class brings all values of its modules. A pool's function must not, or it would
     # undo the initializer's work, and give all children the same random generators.
-    packer = _packer(pickler) if get_spawning_popen() and isclass(value) else Packer(changes={})
-    if is_from_script:
+    packer = pickler.packer if is_spawning and isinstance(value, type) else Packer(changes={})
+    if not is_spawning:
         return _find_or_load, (value.__qualname__, packer.pack(value, [value]))
-    if is_own_module(sys.modules[value.__module__]):
+    if is_from_script or is_own_module(sys.modules[value.__module__]):
         return _load, (packer.pack(value, [value]),)
     return NotImplemented
-
-
-def _packer(pickler: Any) -> Packer:
-    if not hasattr(pickler, "packer"):
-        pickler.packer = Packer()
-    return cast("Packer", pickler.packer)
 
 
 def _find_or_load(name: str, packed: bytes) -> object:

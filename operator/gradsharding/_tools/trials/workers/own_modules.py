@@ -17,6 +17,8 @@ from gradsharding._shared.lazy_imports import resolved
 from gradsharding._tools.trials.user_code.ownership import is_own
 
 CACHED_FUNCTION = type(cache(int))
+type Changes = dict[ModuleType, list[Assignment]]
+"""A worker's values that an import of their module does not reproduce."""
 
 _WRAPPERS = (FunctionType, staticmethod, classmethod, CACHED_FUNCTION)
 _HANDLES = frozenset(
@@ -37,10 +39,6 @@ class Assignment(NamedTuple):
 
     path: tuple[str, ...]
     value: object
-
-
-type Changes = dict[ModuleType, list[Assignment]]
-"""A worker's values that an import of their module does not reproduce."""
 
 
 def is_own_module(module: object) -> bool:
