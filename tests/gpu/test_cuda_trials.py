@@ -1,8 +1,10 @@
 """What only a real GPU shows about trials."""
 
+import gc
 import runpy
 import subprocess
 import sys
+import weakref
 from pathlib import Path
 
 import pytest
@@ -43,6 +45,23 @@ def test_each_worker_gets_the_callers_tensors_on_its_gpu(tmp_path):
 
     trial = simulate({"w": step}, train=train, sites=4, rounds=1, gpus=[0, 0], directory=tmp_path)
     assert [(row["sites"], row["train_step"]) for row in trial.history] == [(4, 1)]
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_no_dead_model_outlasts_its_call(tmp_path, workers):
+    earlier = []
+
+    def train(weights, _site):
+        alive = sum(found() is not None for found in earlier)
+        model = torch.nn.Linear(1, 1, device="cuda")
+        model.register_forward_hook(lambda *_, own=model: None)  # a reference cycle
+        earlier.append(weakref.ref(model))
+        gc.collect(1)  # A long training moves the model to the oldest generation.
+        return {"w": weights["w"] + 1}, 1, {"alive": alive}
+
+    initial = {"w": torch.zeros(1)}
+    trial = simulate(initial, train=train, sites=4, rounds=1, workers=workers, directory=tmp_path)
+    assert [row["train_alive"] for row in trial.site_history] == [0] * 4
 
 
 def test_lack_of_memory_names_the_remedies(tmp_path):

@@ -6,34 +6,30 @@ memory, so several dead models would pile up before it runs.
 
 import gc
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-_frozen_modules = 0
+_next_collection = 0.0
+_live_gpu_bytes = 0
 
 
 @contextmanager
 def collecting_garbage() -> Iterator[None]:
-    """Run a full collection after a function that calls the user's code, as its decorator.
-
-    By then the user's result is dead too. It may be a Keras model, which freezing would keep forever.
-    """
-    global _frozen_modules
+    """Decorate the caller of the user's function, so that its result is dead at the collection."""
+    global _next_collection, _live_gpu_bytes
     yield
-    gc.collect()
-    # Walking through PyTorch would take half a second each time. Freezing it once at the start is
-    # not enough, because much of it is imported only with the first optimizer.
-    if len(sys.modules) > _frozen_modules:
-        _frozen_modules = len(sys.modules)
-        gc.freeze()
+    start = time.monotonic()
+    if start >= _next_collection or _gpu_bytes() > _live_gpu_bytes:
+        gc.collect()
+        # A collection visits every cached example, so it gets only a tenth of the time.
+        _next_collection = start + 10 * (time.monotonic() - start)
+        _live_gpu_bytes = _gpu_bytes()
 
 
-@contextmanager
-def unfreezing() -> Iterator[None]:
-    """Let the collector see all objects again after a block, for a process that is the user's."""
-    global _frozen_modules
-    try:
-        yield
-    finally:
-        _frozen_modules = 0
-        gc.unfreeze()
+def _gpu_bytes() -> int:
+    """Read PyTorch's own count, which neither starts CUDA nor waits for a GPU."""
+    cuda = getattr(sys.modules.get("torch"), "cuda", None)
+    if cuda is None or not cuda.is_initialized():
+        return 0
+    return sum(map(cuda.memory_allocated, range(cuda.device_count())))

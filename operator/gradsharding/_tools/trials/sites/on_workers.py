@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from functools import cache, partial
 from threading import Event
 
-from gradsharding._site.joining.garbage import unfreezing
 from gradsharding._tools.running.series_loop import ServeSites
 from gradsharding._tools.trials.errors import TrialFailed
 from gradsharding._tools.trials.folder import TrialFolder
@@ -89,8 +88,7 @@ def worker_sites(
             invite=invite_once,
             warn=warn,
         )
-    after_calls = nullcontext() if caller is None else unfreezing()
-    with explaining_gpu_memory(job), spare_folder(folder.spares), serving as serve, after_calls:
+    with explaining_gpu_memory(job), spare_folder(folder.spares), serving as serve:
         for site in sites:
             # Most sites are invited once they are sampled. But an evaluator needs the first model,
             # and a round would not start for sites whose earlier invitations have expired.
