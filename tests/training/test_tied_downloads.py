@@ -106,3 +106,40 @@ def test_site_that_states_no_tie_is_averaged_with_the_others(start_series, initi
         expected.load_state_dict({key: sum(one[key] for one in states) / 3 for key in states[0]})
     for key, tensor in series.model(2).items():
         torch.testing.assert_close(tensor, expected.state_dict()[key], atol=1e-4, rtol=0)
+
+
+class Network(torch.nn.Module):
+    def __init__(self, is_tied):
+        super().__init__()
+        self.embed = torch.nn.Embedding(4, 2)
+        self.hidden = torch.nn.Linear(2, 2)
+        self.lm_head = torch.nn.Linear(2, 4, bias=False)
+        if is_tied:
+            self.lm_head.weight = self.embed.weight
+
+
+@pytest.mark.parametrize(
+    "network",
+    [torch.nn.Linear(2, 2), Network(is_tied=False), Network(is_tied=True)],
+    ids=["linear", "embedding", "tied head"],
+)
+def test_state_dict_lacks_the_names_in_a_loss_that_holds_the_network(start_series, network):
+    plain = torch.nn.ModuleDict({"model": network})
+    initial = {name: value.detach() for name, value in plain.named_parameters()}
+    series = start_series(initial, MEMBERS[:2], 1)
+
+    def take_part(name):
+        model = copy.deepcopy(plain)
+        model["loss"] = torch.nn.ModuleDict({"model": model["model"]})
+        with Site(model, **series.arguments(name)) as site:
+            for _ in site.rounds():
+                for parameter in model.parameters():
+                    parameter.data += 0.1
+                site.submit(num_examples=1)
+
+    series.run_sites(take_part)
+
+    loaded = copy.deepcopy(plain)
+    loaded.load_state_dict(downloaded_state(series), strict=True)
+    for before, after in zip(plain.parameters(), loaded.parameters(), strict=True):
+        torch.testing.assert_close(after, before + 0.1)

@@ -18,6 +18,7 @@ from gradsharding._site.pytorch.tensors import Converted, chunks, dtype_of, iden
 from gradsharding.errors import UpdateError
 from gradsharding.formats import safetensors
 from gradsharding.formats.metadata.order import saved_order_mark
+from gradsharding.formats.tensor_roles import TIEABLE
 
 if TYPE_CHECKING:
     import os
@@ -118,7 +119,7 @@ def plan_named_save(
         state: The model's tensors.
         shapes: The shapes of the file's tensors. If there are none, the model's names are used.
         is_selected: Whether the series shares a tensor, given its name in the update. One that the
-            file lacks is not written, but its tie is stated.
+            file lacks is not written, but its tie is declared if loaders tie that name.
         chunk_bytes: How much to copy from a device at a time.
 
     Raises:
@@ -128,7 +129,12 @@ def plan_named_save(
     selected = naming.to_file(state, lambda names: names[0] in shapes or is_selected(names[0]))
     ordered = {name: selected[name] for name in selected if name in shapes or not shapes}
     tensors = without_ties(dict(sorted(ordered.items())), ordered, shapes)
-    return _plan(state, selected, tensors, naming, {}, chunk_bytes)
+    # Only names that loaders tie are declared, since others would make a strict load fail. A child
+    # module with other second names, such as a loss that holds the network, declares none at all.
+    children = {name: name.partition(".")[0] for name in _ties(selected, ordered)}
+    aliasing = {child for name, child in children.items() if not TIEABLE.fullmatch(name)}
+    tied = {name: selected[name] for name, child in children.items() if child not in aliasing}
+    return _plan(state, ordered | tied, tensors, naming, {}, chunk_bytes)
 
 
 def _plan(
