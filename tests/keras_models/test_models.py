@@ -298,6 +298,11 @@ def test_pattern_that_matches_no_variable_is_refused(path):
     assert set(saved(model, path, exclude=["Embedding_0/*"])) == {"Dense_0/bias", "Dense_0/kernel"}
 
 
+def test_generator_of_patterns_is_read_once(path):
+    model = stack(layers.Embedding(5, 2), layers.Dense(1), dtype="int32")
+    assert set(saved(model, path, exclude=iter(["Dense_0/*"]))) == {"Embedding_0/embeddings"}
+
+
 def test_only_a_complete_model_is_saved(path):
     for unbuilt in (keras.Sequential([layers.Dense(1)]), layers.Dense(1)):
         with pytest.raises(UpdateError, match="not built"):

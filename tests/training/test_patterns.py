@@ -61,3 +61,11 @@ def test_checkpoint_that_holds_a_module_may_lack_an_optimizer(model, path):
     with pytest.warns(ModelWarning, match=r"'optimizer\.\*'"):
         save_update({"model": model}, path, num_examples=1, exclude=["optimizer.*"])
     assert list(load(path)) == ["body.weight", "head.weight"]
+
+
+@pytest.mark.parametrize("is_module", [True, False], ids=["module", "state dict"])
+@pytest.mark.parametrize(("option", "part"), [("exclude", "head"), ("include", "body")])
+def test_generator_of_patterns_is_read_once(model, path, is_module, option, part):
+    options = {option: (name for name in model.state_dict() if part in name)}
+    save_update(model if is_module else model.state_dict(), path, num_examples=1, **options)
+    assert list(load(path)) == ["body.weight"]

@@ -1,12 +1,11 @@
 """Notice a pattern of ``save_update`` that matches nothing, since a typo in ``exclude`` leaks."""
 
 from collections.abc import Collection, Sequence
-from difflib import get_close_matches
 from fnmatch import fnmatchcase
 from functools import cache
+from itertools import pairwise
 
 from gradsharding._site.model_files.left_out import warn
-from gradsharding._site.model_files.writing import as_patterns
 from gradsharding.errors import UpdateError
 from gradsharding.errors.reason import WarningCode
 from gradsharding.formats.header import listed, quoted
@@ -19,11 +18,13 @@ def check_patterns(
     names: Collection[str], include: Sequence[str], exclude: Sequence[str], *, is_model: bool
 ) -> None:
     """Raise UpdateError for a model. A mapping or tree may rightly lack tensors, so it only warns."""
-    for pattern in (*as_patterns(exclude), *as_patterns(include)):
+    for pattern in (*exclude, *include):
         if not names or any(fnmatchcase(name, pattern) for name in names):
             continue
-        shown = {name.removesuffix(".") for name in names}
-        closest = get_close_matches(pattern, shown, len(shown), cutoff=0)
+        shown = sorted({name.removesuffix(".") for name in names})
+        # By shared pairs of letters, because difflib would take longer than saving the update.
+        pairs = set(pairwise(pattern))
+        closest = sorted(shown, key=lambda name: -len(pairs.intersection(pairwise(name))))
         fact = (
             f"{quoted(pattern)} matches no tensors. The names are {listed(closest, _LISTED_NAMES)}"
         )

@@ -11,6 +11,7 @@ from gradsharding._site.model_files.deltas import check_encoding, content_mark, 
 from gradsharding._site.model_files.patterns import check_patterns
 from gradsharding._site.model_files.writing import (
     CHUNK_BYTES,
+    as_patterns,
     is_chosen,
     is_entry_chosen,
     write_update,
@@ -98,6 +99,8 @@ def save_update(
     is_delta = as_delta is not None
     if is_delta and like is not None:
         raise UpdateError("as_delta already determines the tensor names: remove like")
+    include = as_patterns(include)
+    exclude = as_patterns(exclude)
     tested: list[str] = []  # the names that the patterns can match
 
     def is_entry_selected(name: str) -> bool:
