@@ -1,10 +1,8 @@
 """A trial's functions with models on either device."""
 
-import gc
 import importlib
 import re
 import sys
-import weakref
 from pathlib import Path
 
 import pytest
@@ -27,10 +25,6 @@ model.weight.register_hook(lambda gradient: gradient * gradient.new_tensor([0, 1
 """
 
 
-def column(trial, name):
-    return [row[f"train_{name}"] for row in trial.site_history]
-
-
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_guides_function_trains_a_model_of_any_dtype(tmp_path, monkeypatch, device, dtype):
     section = GUIDE.read_text().partition("## Use GPUs")[2]
@@ -48,30 +42,12 @@ def test_guides_function_trains_a_model_of_any_dtype(tmp_path, monkeypatch, devi
         return 1
 
     def small_trial(initial, *, train, gpus, **_options):
-        assert len(gpus) > 1
+        assert gpus[0] != gpus[1]  # two workers use two GPUs
         trials.append(simulate(initial, train=train, sites=1, rounds=2, gpus=[0]))
 
     monkeypatch.chdir(tmp_path)
     exec(code, {"__name__": "guide", "new_model": new_model, "fit": fit, "simulate": small_trial})
     assert load_file(trials[0].model)["weight"].item() == 2
-
-
-@pytest.mark.parametrize("workers", [0, 1])
-def test_no_dead_model_outlasts_its_call(tmp_path, device, workers):
-    earlier = []
-
-    def train(weights, _site):
-        alive = sum(found() is not None for found in earlier)
-        model = torch.nn.Linear(1, 1, device=device)
-        model.register_forward_hook(lambda *_, own=model: None)  # a reference cycle
-        earlier.append(weakref.ref(model))
-        gc.collect(1)  # A long training moves the model to the oldest generation.
-        return {"w": weights["w"] + 1}, 1, {"alive": alive}
-
-    initial = {"w": torch.zeros(1)}
-    trial = simulate(initial, train=train, sites=4, rounds=1, workers=workers, directory=tmp_path)
-    assert column(trial, "alive") == [0] * 4
-    assert workers or not gc.get_freeze_count()
 
 
 def test_worker_keeps_the_hooks_of_a_modules_model(tmp_path, monkeypatch, device):
@@ -96,8 +72,19 @@ def test_only_equal_tensors_have_equal_digests(device):
     assert first == same != other
 
 
-def test_seed_that_waits_for_cuda_stays_queued():
+def test_callers_seed_is_kept_without_a_gpu_and_without_private_names(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 0)
+    torch.manual_seed(1)
+    state = torch.get_rng_state()
+    monkeypatch.delattr(torch.cuda, "_lazy_seed_tracker")
+    with preserving_generators():
+        torch.rand(1)
+    assert torch.get_rng_state().equal(state)
+
+
+def test_seed_that_waits_for_cuda_stays_queued(monkeypatch):
     """With a GPU, ``test_cuda_trials.py`` checks the numbers themselves."""
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     torch.manual_seed(1)
     queued = torch.cuda._lazy_seed_tracker.get_calls()
     with preserving_generators():

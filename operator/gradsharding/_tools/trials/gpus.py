@@ -2,8 +2,9 @@
 
 import os
 import re
+import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import takewhile
 
 from gradsharding._tools.session.arguments import UsageError
@@ -37,6 +38,18 @@ def check_gpus(job: Job) -> None:
             f"--gpus has {max(job.gpus)}, but {_VISIBLE} is {os.environ[_VISIBLE]!r}. The numbers "
             "are positions in that list, from 0."
         )
+    if visible is None and _is_unlisted(max(job.gpus)):
+        raise UsageError(
+            f"--gpus has {max(job.gpus)}, which nvidia-smi -L does not list. The first GPU is 0."
+        )
+
+
+def _is_unlisted(number: int) -> bool:
+    """Return False also if the driver cannot be asked, as with another vendor's GPUs."""
+    with suppress(OSError, subprocess.SubprocessError):
+        done = subprocess.run(["nvidia-smi", "-L"], capture_output=True, check=True, timeout=30)  # noqa: S607
+        return f"GPU {number}:".encode() not in done.stdout
+    return False
 
 
 def gpu_variables(job: Job, index: int) -> dict[str, str]:

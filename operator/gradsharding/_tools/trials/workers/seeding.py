@@ -46,7 +46,7 @@ def preserving_generators() -> Iterator[None]:
             stack.callback(torch.set_rng_state, torch.get_rng_state())
             if torch.cuda.is_initialized():
                 stack.callback(torch.cuda.set_rng_state_all, torch.cuda.get_rng_state_all())
-            else:
+            elif torch.cuda.device_count():
                 # Reading the state would start CUDA, and so fix the devices that it can see.
                 stack.callback(_restore_cuda_seeds, torch.cuda, copy(torch.cuda._lazy_seed_tracker))
         yield
