@@ -97,6 +97,45 @@ def test_series_without_stepped_statistics_starts(bucket, run, shapes, template)
     assert status == 0, err
 
 
+def excluding(*patterns):
+    updates = UPDATES | {"tensors": {"exclude": list(patterns)}}
+    return {"aggregation": {}, "output": OUTPUT, "updates": updates}
+
+
+@pytest.mark.parametrize(
+    ("body", "head", "mistake", "meant"),
+    [
+        ("body.weight", "head.weight", "head", "head.*"),
+        ("body/kernel", "head/kernel", "head", "head/*"),
+        ("body.weight", "head.weight", "Head.*", "head.*"),
+        ("net.body.weight", "net.head.weight", "head.*", "net.head.*"),
+        ("a.net.body.weight", "a.net.Head.weight", "net.head", "a.net.Head.*"),
+    ],
+)
+def test_exclusion_that_narrowly_misses_is_refused(bucket, run, body, head, mistake, meant):
+    fill_with(bucket, {body: (4,), head: (4,)})
+    status, err = run(template=excluding(mistake))
+    assert (status, bucket.stat(POINTER)) == (2, None)
+    assert f"'{mistake}'" in err
+    assert f"'{head}'" in err
+    assert run(template=excluding(meant))[0] == 0
+    assert list(safetensors.numpy.load(bucket.get("digits/1/model.safetensors"))) == [body]
+
+
+@pytest.mark.parametrize("patterns", [["fc.*"], ["conv", "conv.*"], ["con"]])
+def test_exclusion_may_name_what_the_model_lacks(bucket, run, patterns):
+    fill_with(bucket, {"block.se.fc.weight": (4,), "conv.weight": (4,)})
+    status, err = run(template=excluding(*patterns))
+    assert status == 0, err
+
+
+def test_series_that_has_begun_keeps_its_exclusion(bucket, run):
+    fill_with(bucket, {"body.weight": (4,), "head.weight": (4,)})
+    open_first_round(bucket, template=excluding("head"))
+    status, err = run(template=excluding("head"))
+    assert status == 0, err
+
+
 def test_mean_of_only_integers_is_refused_and_works_in_f64(bucket, run):
     def run_with(dtype):
         for key, count in [("0", 0), ("1/updates/0", 5), ("1/updates/1", 5), ("1/updates/2", 4)]:

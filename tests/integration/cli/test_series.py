@@ -458,9 +458,7 @@ def test_own_round_resumes_between_output_and_manifest(bucket, command, series_f
     assert (status, json.loads(out)["skipped"]) == (0, []), err
 
 
-def test_series_that_has_begun_on_a_shared_prefix_warns_and_keeps_the_updates(
-    bucket, command, series_file
-):
+def test_series_that_has_begun_on_a_shared_prefix_stops(bucket, command, series_file):
     fill(bucket)
     status, out, err = command("run", series_file(rounds=1), "--json")
     assert (status, json.loads(out).get("warnings")) == (0, None), err
@@ -470,13 +468,15 @@ def test_series_that_has_begun_on_a_shared_prefix_warns_and_keeps_the_updates(
     start_round(spec, bucket, bucket, SeriesProgress(1, None, 0, ()), resume=True)
     file = series_file(template=template, pointer=None, retention={"rounds": 2})
     for _ in ("first run", "restart"):
-        status, out, err = command("run", file, "--json")
-        (warning,) = json.loads(out)["warnings"]
-        assert (status, warning["code"]) == (0, "PrefixShared")
-        assert "federation/digits/1/model.safetensors" in warning["message"]
-        assert err.count("PrefixShared") == 1
+        status, _, err = command("run", file)
+        assert status == 2
+        assert "federation/digits/1/model.safetensors" in err
         assert len(keys_under(bucket, "digits/1/updates/")) == 3
     assert bucket.stat("other/1/model.safetensors") is None
+
+    bucket.delete([*keys_under(bucket, "digits/1/updates/"), "digits/1/updates.owner.series.json"])
+    fill(bucket, rounds=[1])
+    assert command("run", file)[0] == 0
 
 
 def test_partial_metric_is_shown_and_is_not_the_best(bucket, command, series_file, tmp_path):

@@ -1,23 +1,18 @@
-"""Record which output each round's updates prefix feeds, to notice a series that shares it.
+"""Let each round's updates prefix feed one output, or another could publish it with less noise.
 
 Timestamps cannot tell whose updates these are, because clients may upload before a series starts.
 The record is best effort: the coordinator need not be allowed to write to the updates bucket.
 """
 
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
 
 from gradsharding._coordinator.rounds.results import read_document
 from gradsharding._shared.documents.keys import SERIES_SUFFIX
-from gradsharding.errors import ModelWarning, StoreRefused
-from gradsharding.errors.reason import WarningCode
+from gradsharding._shared.store import Bucket
+from gradsharding.api.pointer import Pointer
+from gradsharding.api.series import SeriesSpec
+from gradsharding.errors import ResourceError, StoreRefused
 from gradsharding_reducer.task import canonical_json
-
-if TYPE_CHECKING:
-    from gradsharding._shared.store import Bucket
-    from gradsharding.api.series import SeriesSpec
 
 _log = logging.getLogger("gradsharding.series")
 
@@ -26,54 +21,58 @@ OWNER_SUFFIX = f".owner{SERIES_SUFFIX}"
 The ending keeps the record from being copied as a config file."""
 
 
-class PrefixOwners:
-    """The records of one series' prefixes. The first writer wins. Methods may raise StoreError."""
+def claim_prefix(series: SeriesSpec, updates: Bucket, number: int, inherited: str | None) -> None:
+    """Record that a round's prefix feeds its output. Raises ResourceError and StoreError."""
+    body = canonical_json({"version": 1, "output": _output(series, number)})
+    try:
+        if inherited:
+            updates.put(_key(series, number), body)
+        elif updates.put_new(_key(series, number), body):
+            return
+    except StoreRefused as error:
+        _log.debug("series %s: cannot record the owner of a prefix: %s", series.name, error)
+    if not inherited:
+        check_prefix(series, updates, number)
 
-    def __init__(self, series: SeriesSpec, updates: Bucket) -> None:
-        self._series = series
-        self._updates = updates
-        self.warnings: tuple[ModelWarning, ...] = ()
-        """Names the first shared prefix that was found."""
 
-    def claim(self, number: int) -> None:
-        """Record that a round's prefix feeds its output, or warn if it feeds another one."""
-        body = canonical_json({"version": 1, "output": self._output(number)})
-        try:
-            if self._updates.put_new(self._key(number), body):
-                return
-        except StoreRefused as error:
-            _log.debug(
-                "series %s: cannot record the owner of a prefix: %s", self._series.name, error
-            )
-        self.is_shared(number)
-
-    def other_owner(self, number: int) -> str | None:
-        """Return the bucket and key of another output that a round's prefix feeds."""
-        try:
-            owner = (read_document(self._updates, self._key(number)) or {}).get("output")
-        except StoreRefused as error:
-            _log.debug("series %s: cannot read the owner of a prefix: %s", self._series.name, error)
-            return None
-        return owner if isinstance(owner, str) and owner != self._output(number) else None
-
-    def is_shared(self, number: int) -> bool:
-        """Return whether a round's prefix feeds another output, and warn if it does."""
-        owner = self.other_owner(number)
-        if owner is None:
-            return False
-        key = self._key(number)
-        bucket, prefix = self._series.updates_location(number)
-        message = (
-            f"the updates in {bucket}/{prefix} also feed {owner!r:.200}, so this series may "
-            "aggregate another series' updates, and retention keeps them. Give each series its own "
-            "spec.template.updates.prefix. If the other series is obsolete, delete its updates, "
-            f"{bucket}/{key} and the same file of its other rounds"
+def check_prefix(series: SeriesSpec, updates: Bucket, number: int) -> None:
+    """Raise ResourceError if a round's prefix feeds another output. Raises StoreError."""
+    if owner := other_owner(series, updates, number):
+        bucket, prefix = series.updates_location(number)
+        raise ResourceError(
+            f"the updates in {bucket}/{prefix} also feed {owner!r:.200}. If that series is "
+            f"obsolete, delete its updates, {bucket}/{_key(series, number)} and the same file of "
+            "its other rounds. Otherwise, start from this series' latest model under another "
+            "spec.template.updates.prefix"
         )
-        self.warnings = self.warnings or (ModelWarning(WarningCode.PREFIX_SHARED, message),)
-        return True
 
-    def _key(self, number: int) -> str:
-        return self._series.updates_location(number)[1].removesuffix("/") + OWNER_SUFFIX
 
-    def _output(self, number: int) -> str:
-        return f"{self._series.template['output']['bucket']}/{self._series.output_key(number)}"
+def inherited_output(
+    series: SeriesSpec, updates: Bucket, number: int, stored: Pointer | None
+) -> str | None:
+    """Return the output from which a round takes over the prefix that its own pointer announces.
+
+    One in another bucket does not count, because its noise cannot be read. Raises StoreError.
+    """
+    if stored is None or (stored.bucket, stored.prefix) != series.updates_location(number):
+        return None
+    bucket, _, key = (other_owner(series, updates, number) or "").partition("/")
+    return key if bucket == series.template["output"]["bucket"] else None
+
+
+def other_owner(series: SeriesSpec, updates: Bucket, number: int) -> str | None:
+    """Return the bucket and key of another output that a round's prefix feeds. Raises StoreError."""
+    try:
+        owner = (read_document(updates, _key(series, number)) or {}).get("output")
+    except StoreRefused as error:
+        _log.debug("series %s: cannot read the owner of a prefix: %s", series.name, error)
+        return None
+    return owner if isinstance(owner, str) and owner != _output(series, number) else None
+
+
+def _key(series: SeriesSpec, number: int) -> str:
+    return series.updates_location(number)[1].removesuffix("/") + OWNER_SUFFIX
+
+
+def _output(series: SeriesSpec, number: int) -> str:
+    return f"{series.template['output']['bucket']}/{series.output_key(number)}"

@@ -126,6 +126,12 @@ def with_sample(series: SeriesSpec, spec: RoundSpec, sample: list[str] | None) -
     return replace(spec, members=members, sample=None if sample is None else tuple(sample))
 
 
+def noise_multiplier(spec: Mapping[str, Any]) -> float:
+    """Return the noise of a template or of a round's settings, or 0."""
+    noise = (spec.get("aggregation") or {}).get("noise") or {}
+    return float(noise.get("multiplier", 0))
+
+
 def settings_of(spec: RoundSpec) -> dict[str, Any]:
     """Extract the parts of the spec digest that may change between rounds."""
     return {

@@ -22,7 +22,7 @@ from gradsharding._coordinator.series.housekeeping.retention import (
     is_commit_pruned,
     is_pruned,
 )
-from gradsharding._coordinator.series.prefix_owner import OWNER_SUFFIX, PrefixOwners
+from gradsharding._coordinator.series.prefix_owner import OWNER_SUFFIX, claim_prefix
 from gradsharding._coordinator.series.progress import SeriesProgress
 from gradsharding._coordinator.series.ranking.best import BestTracker, usual_mode
 from gradsharding._coordinator.series.ranking.updates import MAX_DISPLACED, MAX_RUNNERS_UP
@@ -496,7 +496,7 @@ def test_retention_works_without_access_to_the_prefix_record(store):
 
     history = History(store, series_of())
     store.before = deny
-    history.maintenance.claim_prefix(SeriesProgress(1, None, 0, ()))
+    claim_prefix(history.series, history.bucket, 1, None)
     assert history.advance([None] * 3).warnings == ()
     assert history.keys() == history.whole(2, 3)
 
@@ -736,8 +736,7 @@ LATE = {"lateUpdates": {"maxStaleness": 1}, "members": [{"name": "a"}, {"name": 
 def prune(history, number=1, *, has_lost=True, **kept):
     """Prune one round, whether or not it has expired."""
     bucket = history.bucket
-    owners = PrefixOwners(history.series, bucket)
-    pruner = Pruner(history.series, bucket, bucket, owners, bucket, PendingWrites(bucket))
+    pruner = Pruner(history.series, bucket, bucket, bucket, PendingWrites(bucket))
     return pruner.prune(number, KeptModels(**kept), lambda _number: has_lost)
 
 
@@ -812,7 +811,7 @@ def test_files_that_only_resemble_expired_updates_are_kept(store):
 def test_updates_that_feed_another_series_are_kept(store):
     history = History(store, series_of())
     other = series_of(output={"key": "other{round}/model.safetensors"})
-    PrefixOwners(other, history.bucket).claim(1)
+    claim_prefix(other, history.bucket, 1, None)
     history.advance([None] * 3)
     assert history.keys() & history.whole(1) == {
         INITIAL,

@@ -25,7 +25,6 @@ from gradsharding._coordinator.series.history import round_spec
 from gradsharding._coordinator.series.housekeeping.pending_writes import PendingWrites
 from gradsharding._coordinator.series.housekeeping.retention import KeptModels, Pruner, UpdatePruner
 from gradsharding._coordinator.series.pointer.desired import Announcement
-from gradsharding._coordinator.series.prefix_owner import PrefixOwners
 from gradsharding._coordinator.series.ranking.best import BestTracker
 from gradsharding._coordinator.series.session import SeriesBlocked
 from gradsharding._coordinator.series.starts import start_round
@@ -256,7 +255,7 @@ def test_retention_deletes_the_messages_with_the_updates(world, kind):
             f"{prefix}notes.json",
         ):
             bucket.put(key, b"{}")
-    pruner = kind(spec, bucket, bucket, PrefixOwners(spec, bucket), bucket, PendingWrites(bucket))
+    pruner = kind(spec, bucket, bucket, bucket, PendingWrites(bucket))
     pruner.prune(1, KeptModels(), confirms_loss=lambda _number: True)
     left = [key for key in keys_under(bucket, "1/updates/") if "owner" not in key]
     assert left == ["1/updates/notes.json"]

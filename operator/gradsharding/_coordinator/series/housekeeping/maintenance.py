@@ -20,7 +20,6 @@ from gradsharding._coordinator.series.housekeeping.absence import AbsenceTracker
 from gradsharding._coordinator.series.housekeeping.pending_writes import PendingWrites
 from gradsharding._coordinator.series.housekeeping.pruning import Pruning
 from gradsharding._coordinator.series.housekeeping.retention import RankingInDoubt
-from gradsharding._coordinator.series.prefix_owner import PrefixOwners
 from gradsharding._coordinator.series.progress import SeriesProgress
 from gradsharding._coordinator.series.ranking.ranker import Ranker
 from gradsharding._coordinator.series.ranking.value import Best
@@ -85,7 +84,6 @@ class Maintenance:
         self._limits = limits
         self._output = output
         self._ranker = ranker or Ranker(series, output, home, limits)
-        self._owners = PrefixOwners(series, updates)
         self._writes = writes or PendingWrites(output)
         self._pruning = Pruning(
             series,
@@ -93,7 +91,6 @@ class Maintenance:
             output,
             home,
             ranker=self._ranker,
-            owners=self._owners,
             writes=self._writes,
             batch=limits.prune_batch,
         )
@@ -134,11 +131,6 @@ class Maintenance:
     def is_ranking_interrupted(self) -> bool:
         """Whether an outage has kept the last ``after`` from finding the best model."""
         return self._has_outage and self._series.best is not None and not self._ranker.is_complete
-
-    def claim_prefix(self, progress: SeriesProgress) -> None:
-        """Record the output that the current round's updates feed. Raises StoreError."""
-        assert progress.current is not None
-        self._owners.claim(progress.current)
 
     def rank(self, last: int | None) -> bool:
         """Return whether the ranking is complete. Leaves a backlog to ``after``. Raises StoreError."""
@@ -191,7 +183,7 @@ class Maintenance:
             self._is_behind = False
             self._has_outage = False
             warnings = self._pruning.warnings(outlook) or list(self._save_warnings)
-        warnings += [*self._ranking_warnings, *self._owners.warnings, *self._absence.warnings()]
+        warnings += [*self._ranking_warnings, *self._absence.warnings()]
         warnings += self._version_warnings
         return SeriesStanding(
             self._metrics,

@@ -12,7 +12,6 @@ from gradsharding._coordinator.series.housekeeping.retention import (
     Pruner,
     UpdatePruner,
 )
-from gradsharding._coordinator.series.prefix_owner import PrefixOwners
 from gradsharding._coordinator.series.ranking.ranker import Ranker
 from gradsharding._coordinator.series.summary import Summary
 from gradsharding._shared.store import Bucket
@@ -33,7 +32,6 @@ class Pruning:
         home: Bucket | None,
         *,
         ranker: Ranker,
-        owners: PrefixOwners,
         writes: PendingWrites,
         batch: int,
     ) -> None:
@@ -42,8 +40,8 @@ class Pruning:
         self._ranker = ranker
         self._batch = batch
         self._retention = series.retention or RetentionSpec()
-        self._pruner = Pruner(series, updates, output, owners, home, writes)
-        self._update_pruner = UpdatePruner(series, updates, output, owners, home, writes)
+        self._pruner = Pruner(series, updates, output, home, writes)
+        self._update_pruner = UpdatePruner(series, updates, output, home, writes)
         self._last_best = LastBest(series, writes)
         self.reset()
 
