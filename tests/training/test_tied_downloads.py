@@ -143,3 +143,32 @@ def test_state_dict_lacks_the_names_in_a_loss_that_holds_the_network(start_serie
     loaded.load_state_dict(downloaded_state(series), strict=True)
     for before, after in zip(plain.parameters(), loaded.parameters(), strict=True):
         torch.testing.assert_close(after, before + 0.1)
+
+
+@pytest.mark.parametrize("take_part", [with_site, with_files])
+def test_tie_in_a_wrapped_model_has_the_files_name(start_series, initial, take_part):
+    class Wrapper(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.net = tiny_gpt2()
+            self.loss = torch.nn.ModuleDict({"model": self.net})
+
+        def forward(self, tokens, labels):
+            return self.net(tokens, labels=labels)
+
+    series = start_series(initial, MEMBERS[:2], 1)
+    models = {name: Wrapper() for name in MEMBERS[:2]}
+
+    series.run_sites(lambda name: take_part(series, name, models[name]))
+
+    tiny_gpt2().load_state_dict(downloaded_state(series), strict=True)
+
+
+def test_state_dict_of_a_base_model_lacks_the_sites_tied_head(start_series, tmp_path):
+    tiny_gpt2().transformer.save_pretrained(tmp_path / "base")
+    series = start_series(tmp_path / "base", MEMBERS[:2], 1)
+    models = {name: tiny_gpt2() for name in MEMBERS[:2]}
+
+    series.run_sites(lambda name: with_site(series, name, models[name]))
+
+    tiny_gpt2().transformer.load_state_dict(downloaded_state(series), strict=True)

@@ -153,7 +153,12 @@ def _plan(
         written.append(TensorToWrite(name, dtype_of(tensor, name), tensor.shape, data))
         gathers.append(rows)
     labels = head_mark(state, {naming.aliases.get(name, name): name for name in tensors})
-    marks = module_mark(state, tensors) | labels | _ties(selected, tensors)
+    marks = module_mark(state, tensors) | labels
+    for name, kept in _ties(selected, tensors).items():
+        # The file may be that of a submodule, whose names lack this prefix.
+        prefix = naming.aliases.get(kept, kept).removesuffix(kept)
+        if name.startswith(prefix):
+            marks[name.removeprefix(prefix)] = kept
     return SavePlan(written, gathers, None, naming, marks)
 
 
