@@ -6,7 +6,7 @@ The record is best effort: the coordinator need not be allowed to write to the u
 
 import logging
 
-from gradsharding._coordinator.rounds.results import read_document
+from gradsharding._coordinator.rounds.results import committed_manifest, read_document
 from gradsharding._shared.documents.keys import SERIES_SUFFIX
 from gradsharding._shared.store import Bucket
 from gradsharding.api.pointer import Pointer
@@ -42,22 +42,20 @@ def check_prefix(series: SeriesSpec, updates: Bucket, number: int) -> None:
         raise ResourceError(
             f"the updates in {bucket}/{prefix} also feed {owner!r:.200}. If that series is "
             f"obsolete, delete its updates, {bucket}/{_key(series, number)} and the same file of "
-            "its other rounds. Otherwise, start from this series' latest model under another "
-            "spec.template.updates.prefix"
+            "its other rounds. Otherwise, start from this series' latest or initial model under "
+            "another spec.template.updates.prefix"
         )
 
 
 def inherited_output(
-    series: SeriesSpec, updates: Bucket, number: int, stored: Pointer | None
+    series: SeriesSpec, updates: Bucket, output: Bucket, number: int, stored: Pointer | None
 ) -> str | None:
-    """Return the output from which a round takes over the prefix that its own pointer announces.
-
-    One in another bucket does not count, because its noise cannot be read. Raises StoreError.
-    """
+    """Return the output whose announced prefix a round takes over, if any. Raises StoreError."""
     if stored is None or (stored.bucket, stored.prefix) != series.updates_location(number):
         return None
     bucket, _, key = (other_owner(series, updates, number) or "").partition("/")
-    return key if bucket == series.template["output"]["bucket"] else None
+    # The noise of an output in another bucket cannot be read, and a published one keeps its prefix.
+    return key if bucket == output.name and not committed_manifest(output, key) else None
 
 
 def other_owner(series: SeriesSpec, updates: Bucket, number: int) -> str | None:

@@ -144,6 +144,13 @@ def test_renamed_series_keeps_the_noise_after_its_pointer_is_deleted(world, firs
     assert_refused(world, renamed, match)
 
 
+def test_published_round_is_not_taken_over_before_the_pointer_has_moved(world):
+    """Two noisy means of the same updates average to one with less noise."""
+    world.commit(opened(world, file(6)))
+    assert_refused(world, file(6, output=RENAMED), SHARED.format(1))
+    assert opened(world, file(6, 2, output=RENAMED), commits=1).pointer.stored.round == 3
+
+
 def run_by_hand(world, spec, number):
     clock = Clock()
     by_hand = spec.round(number, number - 1 or None)
