@@ -15,7 +15,7 @@ resources: [round.yaml, clients.yaml]
 images:
   - name: gradsharding-operator          # change newName to the operator image that `make images` pushed
     newName: gradsharding-operator
-    newTag: 0.14.0                        # change: the tag that `make images` printed
+    newTag: 0.15.0                        # change: the tag that `make images` printed
 secretGenerator:
   - name: store-credentials
     literals: [accessKey=gradsharding, secretKey=change-this-secret]   # change; on MinIO, not the root user

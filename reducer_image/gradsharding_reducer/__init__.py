@@ -3,4 +3,4 @@
 Its only Python dependency is numpy. An optional C library (``kernels``) speeds up the folds.
 """
 
-__version__ = "0.14.0"
+__version__ = "0.15.0"

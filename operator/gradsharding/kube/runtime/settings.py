@@ -73,7 +73,7 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
     if not image:
         raise SettingsError(
             f"environment variable {PREFIX}REDUCER_IMAGE is not set: specify the reducer image, "
-            "such as registry.example/gradsharding-reducer:0.14.0"
+            "such as registry.example/gradsharding-reducer:0.15.0"
         )
     pods = PodSettings(
         image=image,

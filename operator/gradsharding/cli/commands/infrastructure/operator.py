@@ -9,7 +9,7 @@ from gradsharding.cli.exits import DONE
 
 EPILOG = """[bold]Examples[/bold]
 
-  GRADSHARDING_REDUCER_IMAGE=registry.example/gradsharding-reducer:0.14.0 gradsharding operator --namespace federation
+  GRADSHARDING_REDUCER_IMAGE=registry.example/gradsharding-reducer:0.15.0 gradsharding operator --namespace federation
 
   gradsharding operator --all-namespaces   [dim]# needs a ClusterRole[/dim]
 
