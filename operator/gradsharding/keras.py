@@ -38,7 +38,7 @@ def save_update(
 ) -> Path:
     """Write ``model.weights`` as a ``.safetensors`` update. The file appears atomically.
 
-    The file marks the model's statistics, and has a checksum of each vocabulary.
+    The file's metadata lists the model's statistics, and has a checksum of each vocabulary.
 
     Args:
         model: A built model or layer.
@@ -48,8 +48,9 @@ def save_update(
             with a ``MetricsLeftOut`` warning.
         include: Glob patterns of the names to write, such as ``head/*``.
         exclude: Glob patterns of the names to omit.
-        as_delta: A model file, index or folder. If given, write the difference from it, and mark
-            the file as deltas. Integer, boolean and quantized variables are written as they are.
+        as_delta: A model file, index or folder. If given, write the difference from it, and set the
+            metadata key ``gradsharding.content`` to ``Deltas``. Integer, boolean and quantized
+            variables are written as they are.
         encoding: Store the large floating-point variables of a delta as bfloat16, or quantize them
             in blocks of 256 values. Requires ``as_delta``.
         chunk_bytes: How much to copy from a device at a time.
@@ -93,7 +94,7 @@ def load_aggregate(
         source: A model file, an index or a folder, or the ``weights`` of a trainer function.
         strict: Require the same names in both. Otherwise unmatched variables keep their values,
             with a ``PartialLoad`` warning.
-        as_delta: Add the file's arrays to the variables. A file that is marked as deltas still
+        as_delta: Add the file's arrays to the variables. A file that was saved as deltas still
             replaces integer, boolean and quantized ones.
 
     Raises:

@@ -76,7 +76,7 @@ def test_site_that_sat_out_is_offered_the_retry(start_series, caplog):
 
     site = in_thread(take_part)
     assert site.result(PATIENCE) == [1, 1]
-    assert "sits it out" in caplog.text
+    assert "this site skips it" in caplog.text
 
 
 @pytest.mark.parametrize("overlap", [False, True])

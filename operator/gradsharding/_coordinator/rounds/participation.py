@@ -29,7 +29,7 @@ class Participation:
     Attributes:
         status: `Used`, `Surplus`, `Unchosen`, `Excluded`, `Rejected`, `Late` (it arrived after
             the round closed), `Unused` (the round failed), `Waiting` (the round is open),
-            `SatOut` (the site gave notice that it sends no update) or
+            `SatOut` (the site skipped the round, and said so) or
             `Absent` (a member has no update).
         reason: The reason why the update was not used; empty if it was.
     """
@@ -52,7 +52,7 @@ _LISTS: Mapping[str, UpdateStatus] = {
 
 def status_words(status: str) -> str:
     """Return a status as it reads in a sentence or a table."""
-    return "sat out" if status == SITTING_OUT.status else status.lower()
+    return "skipped by site" if status == SITTING_OUT.status else status.lower()
 
 
 def client_outcomes(manifest: Manifest, prefix: str) -> dict[str, Participation]:

@@ -196,8 +196,8 @@ def _wrong_content(update: UpdateHeader, pointer: Pointer) -> str | None:
         return wrong_content(content, pointer.content)
     if content is None:
         return (
-            "it is not marked as Deltas, which a round with compression or late updates requires: "
-            "save it with as_delta"
+            "it lacks the metadata key gradsharding.content, which a round with compression or "
+            "late updates requires: save it with as_delta"
         )
     return wrong_content(content, DELTAS)
 

@@ -32,12 +32,14 @@ def check_for_pointer(pointer: Pointer, update: UpdateHeader) -> None:
         return
     if pointer.compression is not None:
         raise UpdateError(
-            f"the series {pointer.series!r} is compressed and accepts only marked deltas: use "
-            "gradsharding join, or save the update with save_update(..., as_delta=MODEL, "
+            f"the series {pointer.series!r} is compressed and accepts only updates whose metadata "
+            "key gradsharding.content is Deltas: use gradsharding join, or save the update with "
+            "save_update(..., as_delta=MODEL, "
             f'encoding="{pointer.compression.lower()}")'
         )
     if pointer.max_staleness is not None:
         raise UpdateError(
-            f"the series {pointer.series!r} has late updates and accepts only marked deltas: use "
-            "gradsharding join, or save the update with save_update(..., as_delta=MODEL)"
+            f"the series {pointer.series!r} has late updates and accepts only updates whose "
+            "metadata key gradsharding.content is Deltas: use gradsharding join, or save the "
+            "update with save_update(..., as_delta=MODEL)"
         )

@@ -250,7 +250,7 @@ class Participant:
                 self._count_divergence()
             return False
         if sent.sat_out:
-            tell(f"this site has no examples, so it sits round {number} out")
+            tell(f"this site has no examples, so it skips round {number}")
             return False
         self._diverged_rounds.record_upload()
         if not sent.unconfirmed:

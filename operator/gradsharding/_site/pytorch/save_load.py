@@ -77,14 +77,15 @@ def save_update(
             names in both the model and the file.
         exclude: Glob patterns of the names to omit.
         as_delta: A model file, index or folder. If given, write the difference from it in each
-            tensor's dtype, and mark the file as deltas. Integer, boolean and quantized tensors are
+            tensor's dtype, with ``content="Deltas"``. Integer, boolean and quantized tensors are
             written as plain values.
         like: A model file, index or folder whose tensor names to use.
         encoding: Store the large floating-point tensors of a delta as bfloat16, or quantize them in
             blocks of 256 values. Requires ``as_delta`` or ``content="Deltas"``. Differences are
             then taken in float64, and must be finite.
-        content: Mark a mapping's file, so that a round that expects the other kind rejects it.
-            A module's file is always marked.
+        content: ``Weights`` or ``Deltas``, stored in the metadata key ``gradsharding.content``, so
+            that a round that expects the other kind rejects the file. Only a mapping needs it: a
+            module's file always has the key.
         chunk_bytes: How much to copy from a device at a time.
 
     Returns:
@@ -158,18 +159,19 @@ def load_aggregate(
     Args:
         model: The module to update. The file may have a tied tensor under any of its names.
         path: A ``.safetensors`` file, an index, or a folder with one of these.
-        strict: Require the same tensors, ties, order of labels and adapter config in both.
+        strict: Require the same tensors, tied weights, order of labels and adapter config in both.
             Otherwise a difference is a warning, and unmatched tensors keep their values.
-        as_delta: Add the file's tensors instead of replacing the model's. A file that is marked as
+        as_delta: Add the file's tensors instead of replacing the model's. A file that was saved as
             deltas still replaces integer, boolean and quantized tensors.
 
     Returns:
         The model's names of the tensors that were written, sorted.
 
     Raises:
-        UpdateError: The file is invalid or does not match the model, its mark contradicts
-            ``as_delta``, or the model uses FSDP1 or the meta device. The model is then unchanged.
-            Only a file that changes during the call leaves the model partly loaded.
+        UpdateError: The file is invalid or does not match the model, its metadata key
+            ``gradsharding.content`` contradicts ``as_delta``, or the model uses FSDP1 or the meta
+            device. The model is then unchanged. Only a file that changes during the call leaves
+            the model partly loaded.
     """
     plan = plan_load(model, Path(path), strict=strict, as_delta=as_delta)
     for target, source, is_added in plan.copies.values():

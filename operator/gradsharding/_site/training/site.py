@@ -299,7 +299,7 @@ class Site:
         """Load each global model in place, and yield its round. At the end, load the final model.
 
         Tensors that the series does not aggregate, or that the global model lacks, are left alone.
-        If the loop's body ends without ``submit``, the site sits that round out.
+        If the loop's body ends without ``submit``, the site skips that round.
 
         With overlap, a round starts as soon as the previous one is submitted. Its global model is
         merged later, by ``should_stop`` or ``submit``. If the series has gone back, that round
@@ -361,7 +361,7 @@ class Site:
 
         Args:
             num_examples: The update's weight. None suffices if the series does not weight by it.
-                With 0, the site sits the round out.
+                With 0, the site skips the round.
             metrics: Up to 16 numbers to report, such as ``{"loss": 0.31}``.
 
         Raises:
@@ -462,7 +462,7 @@ class Site:
         if offer is not None and (offer.is_final or self._has_gone_back or self._is_previewed):
             return self._enter(offer)
         if offer is not None and not is_submitted:
-            self._tell(f"nothing was submitted for round {offer.round}, so this site sits it out")
+            self._tell(f"nothing was submitted for round {offer.round}, so this site skips it")
             self._start(Participant.sit_out)
         return self._enter(self._fetch_model())
 

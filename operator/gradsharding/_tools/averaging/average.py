@@ -106,8 +106,9 @@ def average(
         base: The model that training started from, in any form that an input may have. The output
             is the base plus the aggregate of the deltas, in its dtypes and with its config files.
         content: With `base`, `Weights` if the inputs are whole checkpoints, or `Deltas`. Your own
-            method and the server optimizers recognize checkpoints that are marked as such or close
-            to the base. Other inputs count as deltas, but a function object needs `content` then.
+            method and the server optimizers recognize checkpoints by the metadata key
+            `gradsharding.content`, or because they are close to the base. Other inputs count as
+            deltas, but a function object needs `content` then.
         method: Any aggregation method, or your own function: itself, `FILE.py` or
             `FILE.py:FUNCTION`. It runs in this process. Such a function or a server optimizer
             needs `base`, and takes one step from zero state.

@@ -109,8 +109,8 @@ def _unmarked_warning(keys: Sequence[str]) -> ModelWarning:
     more = and_more(len(keys) - 1)
     return ModelWarning(
         WarningCode.MIXED_CONTENT,
-        f"inputs that are not marked as deltas are added to the base ({keys[0]}{more}). If they "
-        f"hold whole models, the result is wrong: {STATE_WEIGHTS}",
+        "inputs without the metadata key gradsharding.content are added to the base as deltas "
+        f"({keys[0]}{more}). If they hold whole models, the result is wrong: {STATE_WEIGHTS}",
     )
 
 

@@ -345,7 +345,8 @@ def _single_file(
             metadata = header.metadata
         if is_marked_deltas(metadata):
             raise UpdateError(
-                "the file is marked as deltas: a series starts from a model's weights"
+                "the file's metadata key gradsharding.content is Deltas, but a series starts from "
+                "a model's weights"
             )
         for _, header in files:
             if reason := not_a_model(header):

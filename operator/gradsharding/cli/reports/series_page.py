@@ -70,7 +70,7 @@ STATUSES = {
     "Unchosen": "not chosen by the method",
     "Late": "late",
     "Absent": "absent",
-    "SatOut": "sat out",
+    "SatOut": "skipped by site",
     "Unused": "round failed",
     "Surplus": "surplus",
     "Waiting": "waiting",

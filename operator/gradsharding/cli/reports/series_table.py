@@ -155,7 +155,7 @@ def stop_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
 
 
 def incomplete_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
-    """Count the successful rounds that lacked a member's update, and name the sites that sat out."""
+    """Count the successful rounds that lacked an update, and name the sites that skipped any."""
     count = 0
     for summary in report.rounds:
         if summary.state == "Succeeded" and not summary.discarded:
@@ -165,9 +165,9 @@ def incomplete_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:
                 count += 1
     if count:
         yield "incomplete", f"{count} of the successful rounds lacked a site's update"
-    # A site cannot compress or mask a NaN, so it sits out, and the store does not record why.
+    # A site cannot compress or mask a NaN, so it skips the round. The store does not record why.
     if notices := left_out(report.rounds, "SatOut"):
-        yield "sat out", f"{describe_sites(notices)}. A site's log says why, such as a NaN"
+        yield "skipped by site", f"{describe_sites(notices)}. A site's log says why, such as a NaN"
 
 
 def restart_rows(report: SeriesReport) -> Iterator[tuple[str, str]]:

@@ -41,8 +41,8 @@ def waiting_step(
     message = f"received {accepted} of {wanted} updates"
     if rejected:
         message += f", {rejected} rejected"
-    if sitting_out := sum(notice.key not in awaited for notice in collected.notices):
-        message += f", {sitting_out} sitting out"
+    if skipping := sum(notice.key not in awaited for notice in collected.notices):
+        message += f", {skipping} skipping the round"
     if names:
         message += f"; waiting for {describe_members(names)}"
     reported = attendance.reported if attendance else {}

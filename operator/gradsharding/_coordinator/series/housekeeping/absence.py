@@ -27,7 +27,7 @@ _MAX_NAMED = 8
 _CAUSES = {
     "Unchosen": "not chosen by the method",
     "Unused": "delivered, but the round failed",
-    "SatOut": "sat out",
+    "SatOut": "skipped by site",
 }
 
 

@@ -1,4 +1,4 @@
-"""Send a site's update, or its notice that it sits the round out."""
+"""Send a site's update, or its notice that it skips the round."""
 
 from __future__ import annotations
 
@@ -59,4 +59,4 @@ class UpdateSender:
         self._current.transfer_for(pointer).sit_out(pointer)
         self._current.status.record_response()
         self._reader.schedule.record_upload()
-        log.info("round %d: this site sits it out", pointer.round)
+        log.info("round %d: this site skips it", pointer.round)

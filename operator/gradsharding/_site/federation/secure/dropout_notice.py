@@ -1,4 +1,4 @@
-"""Tell the coordinator that a site sits out a round, so that nobody waits for it.
+"""Tell the coordinator that a site skips a round, so that nobody waits for it.
 
 The requests run in a thread, and a failure is merely logged: the caller may be an event loop, or a
 process that is about to exit. A notice that an outage has lost is sent again, because a series that
@@ -75,7 +75,7 @@ class DropoutNotice:
             # Retention may have passed a round that is over, and would never delete the notice.
             if is_collecting(self._store, self._pointer_key, pointer.round, until):
                 put_bytes(self._store.other(pointer.bucket), self._key, self._body, until)
-                log.info("round %d: sent the notice that this site sits it out", pointer.round)
+                log.info("round %d: sent the notice that this site skips it", pointer.round)
         except GradsShardingError as error:  # the round can end without the notice
             log.info("round %d: cannot send the dropout notice: %s", pointer.round, error)
             self._is_lost = isinstance(error, StoreUnreachable | StoreNotWritable)

@@ -78,8 +78,8 @@ def resolve_update(
         if pointer is not None and pointer.max_staleness is not None and number is None:
             # A default would hide the update's staleness from the round.
             raise typer.BadParameter(
-                f"The series {urls.series!r} has late updates, and accepts only marked deltas. "
-                "Specify the round that the update was trained for with --round, or use "
+                f"The series {urls.series!r} has late updates, and accepts only files saved as "
+                "deltas. Specify the round that the update was trained for with --round, or use "
                 "gradsharding join."
             )
         key = None if pointer is None else _update_key(federation, pointer, number)
