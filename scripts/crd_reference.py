@@ -27,6 +27,7 @@ HEADER = """# {kind}
 
 Use `apiVersion: {group}/{version}` and `kind: {kind}`; the short name is `{short}`.
 `gradsharding plan` and the API server also validate names, keys and combinations of fields, and explain each violation.
+The [glossary](../concepts/glossary.md) defines the terms.
 """
 
 Schema = Mapping[str, Any]

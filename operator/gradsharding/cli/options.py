@@ -29,8 +29,8 @@ Insecure = Annotated[
     bool,
     typer.Option(
         "--insecure",
-        help="Accept a store on which sites could reach each other's objects, or plain HTTP "
-        "to an IP address other than loopback, or to a public host name.",
+        help="Accept a store that lets sites reach each other's objects, or plain HTTP to "
+        "anything but loopback or an internal host name.",
     ),
 ]
 Json = Annotated[
@@ -48,8 +48,8 @@ CustomMethodFile = Annotated[
     typer.Option(
         "--method",
         metavar="FILE.py",
-        help="The file of a custom method, which will run on this machine. Its digest must be "
-        "that of aggregation.custom.",
+        help="The file of a custom method, which will run on this machine. Its hash must equal "
+        "aggregation.custom.sha256.",
     ),
 ]
 Profile = Annotated[
@@ -65,7 +65,7 @@ Endpoint = Annotated[
     str | None,
     typer.Option(
         metavar="URL",
-        help="Store URL, for example of a port-forward; does not change the round's identity. Default: "
+        help="Store URL, such as a port-forward's. A round resumes even if this changes. Default: "
         "spec.store.endpoint, AWS_ENDPOINT_URL_S3, AWS_ENDPOINT_URL, the profile's endpoint_url, else AWS S3.",
     ),
 ]
@@ -114,8 +114,8 @@ AllowOrigins = Annotated[
     typer.Option(
         "--allow-origin",
         metavar="URL",
-        help="Accept this origin besides the invitation's own, such as https://s3.example:9000. "
-        "Repeat it for several.",
+        help="Another store address to which the invitation's URLs may lead, such as "
+        "https://s3.example:9000. Repeatable.",
     ),
 ]
 

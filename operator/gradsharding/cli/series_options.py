@@ -40,7 +40,7 @@ InitialModel = Annotated[
     typer.Argument(
         metavar="MODEL",
         help="The initial model: any file or directory that upload accepts. "
-        "A directory's config and tokenizer files are uploaded too, and its shards are merged. "
+        "A directory's config and tokenizer files are uploaded too, and its weight files merged. "
         "Optional with --flower.",
     ),
 ]
@@ -49,8 +49,8 @@ MinClients = Annotated[
     typer.Option(
         min=1,
         metavar="N",
-        help="Number of updates that suffices at the deadline. "
-        "Default: a majority of the sites or the sample, or all of them with init --clients.",
+        help="Fewest updates that a round needs by its deadline. "
+        "Default: a majority of the sites that train, or all with init --clients.",
         rich_help_panel=ROUNDS,
     ),
 ]
@@ -65,9 +65,7 @@ Sample = Annotated[
 ]
 Seed = Annotated[
     int | None,
-    typer.Option(
-        min=0, metavar="S", help="Seed of the samples. Default: 0.", rich_help_panel=SITES
-    ),
+    typer.Option(min=0, metavar="S", help="Seed for --sample. Default: 0.", rich_help_panel=SITES),
 ]
 Rounds = Annotated[
     int,
@@ -137,8 +135,8 @@ Buffers = Annotated[
     typer.Option(
         metavar="PATTERN",
         help="Tensors that hold statistics, such as '*.variance'. They bypass "
-        "compression, a server optimizer and your own method. Adds to the buffers that the model's "
-        "file lists, and to usual names such as running_var. 'none' leaves only those names. "
+        "compression, a server optimizer and your own method. Usual names such as running_var "
+        "always count. So do the buffers that the model's file lists, unless you pass 'none'. "
         "Repeatable.",
         rich_help_panel=AGGREGATION,
     ),
@@ -164,7 +162,7 @@ BestMode = Annotated[
     typer.Option(
         metavar="Min|Max",
         callback=_capitalized,
-        help="Whether the lowest or highest value is best. Default: what its name suggests.",
+        help="Whether the lowest or highest value is best. Default: by the metric's name.",
         rich_help_panel=EVALUATION,
     ),
 ]

@@ -65,12 +65,12 @@ class Reason(StrEnum):
         phase("The round is waiting for updates. The message gives the count and the deadline."),
         condition("Collected=False", "There are not enough updates yet."),
         series("Unknown", "The current round is waiting for updates."))
-    PLAN_STORED = "PlanStored", condition("Planned=True", "The participants are fixed.")
+    PLAN_STORED = "PlanStored", condition("Planned=True", "The round has chosen its updates.")
     NO_PLAN_YET = "NoPlanYet", condition("Planned=False", "The round is still collecting.")
     ALL_SHARDS_DONE = "AllShardsDone", condition(
         "Reduced=True", "Every shard of the current plan is complete.")
     SHARDS_MISSING = "ShardsMissing", condition(
-        "Reduced=False", "Some shards are incomplete, or a new plan has excluded an update.")
+        "Reduced=False", "Some shards are incomplete, or run again without an excluded update.")
     ROUND_ENDED = "RoundEnded", condition(
         "Collected=False, Planned=False, Reduced=False", "The round ended before this stage.")
     SUSPENDED = (
@@ -81,12 +81,12 @@ class Reason(StrEnum):
         series("Unknown", "`spec.suspend` is true, so no round starts.", "Set it to false."))
     RESUMED = "Resumed", condition(
         "Suspended=False",
-        "The collection deadline has restarted. This condition is absent until first suspended.")
+        "The round was suspended earlier. Its deadline for updates has restarted.")
 
     # Running rounds and series
 
     REDUCING = "Reducing", phase("Reducers are processing the shards.")
-    COMPLETING = "Completing", phase("The store is assembling the output from its parts.")
+    COMPLETING = "Completing", phase("The store is joining the shards into the model.")
     ENDING = "Ending", phase("The round is writing its manifest and cleaning up.")
 
     AGGREGATING = "Aggregating", series(
@@ -97,13 +97,13 @@ class Reason(StrEnum):
         "Unknown", "The model that the next round starts from does not exist.",
         "Upload it to `spec.initialModel.key`, or restore the previous round's output.")
     MEMBERS_EXPIRED = "MembersExpired", series(
-        "Unknown", "The round waits, because too few members have access that has not expired.",
+        "Unknown", "The round waits, because the invitations of too many members have expired.",
         "Run `gradsharding invite` for each member in `status.expired`, and send it the new file.")
     POINTER_TAKEN = "PointerTaken", series(
-        "Unknown", "`spec.pointer` names an unrelated object or another series' pointer, a copy in "
-        "another namespace was first, or another runner has moved the series past this one.",
-        "Choose another key, or delete the object. Of two copies, delete one. Of two runners, stop "
-        "one or give both the same spec.")
+        "Unknown", "The key in `spec.pointer` is in use: by another object or series, by a "
+        "[copy of this series](series-behavior.md#copies) in another namespace, or by a second "
+        "operator or `run` that has reached a later round.",
+        "Choose another key, delete the object or the copy, or stop one process.")
     NAME_TAKEN = "NameTaken", series(
         "Unknown", "An AggregationRound that this series does not own has the next round's name.",
         "Delete that round, or rename the series.")
@@ -111,28 +111,26 @@ class Reason(StrEnum):
         "Unknown", "A request to the Kubernetes API keeps failing, as with a broken admission webhook.",
         "Fix the cause that the message quotes. The series retries by itself.")
     FINISHED = "Finished", series(
-        "True", "The final round is done, or `spec.best.patience` has run out.")
+        "True", "The final round is done, or `spec.best.patience` ended the series early.")
     ROUND_FAILED = "RoundFailed", series(
         "False", "A round failed and will not be retried or skipped.",
         "Fix the cause and delete that AggregationRound, or change `spec.onRoundFailure`.")
     NO_SCORES = "NoScores", series(
-        "False", "The series has no rounds, and no member has sent a valid score in time.",
-        "Let the sites score the model. `report` shows late scores at once, and the series "
-        "succeeds within 30 minutes.")
+        "False", "A series with `rounds: 0` only scores its model, and no valid score arrived in "
+        "time.",
+        "Let the sites score it: the series then succeeds within 30 minutes.")
 
     AWAITING_SERIES = "AwaitingSeries", blocked(
-        "The round has lost its series, for example in a restore, so it does not run.",
+        "The series that owns the round is missing, as after a partial restore.",
         "Restore the series, which replaces the round, or delete the round.")
     AWAITING_SAMPLE = "AwaitingSample", blocked(
-        "The round's sample has delivered fewer than `minCount` updates. Its series is about to "
-        "create the round again with more members.",
+        "With `sampling`: the chosen sites sent fewer than `minCount` updates, so the series is "
+        "about to add more sites to the round.",
         "If this lasts, check the status of the series.")
     MEMBERS_SILENT = "MembersSilent", blocked(
-        "The round has missed its quorum because sites have sent nothing. It keeps its updates and "
-        "has a new deadline, since its series has `onSilentMembers: Wait`.",
-        "Check the sites that the message names, and their route to the store. If they have left, "
-        "lower `minCount`; a secure series may need them removed or replaced instead, as the "
-        "message says. To give the round up, set `spec.onSilentMembers` to `Fail`.")
+        "The round lacked `minCount` updates at its deadline, because sites have sent nothing. "
+        "With `onSilentMembers: Wait`, it keeps its updates and gets a new deadline.",
+        "Check those sites, or [end the wait](series-behavior.md#silent-members).")
     SECRET_UNUSABLE = "SecretUnusable", blocked(
         "A Secret is missing, lacks a required key, or is not readable by the operator.",
         "Fix the Secret named in the message.")
@@ -142,9 +140,11 @@ class Reason(StrEnum):
         "`GRADSHARDING_ALLOWED_ENDPOINTS` (Helm: `allowedEndpoints`).")
     STORE_UNSUPPORTED = (
         "StoreUnsupported",
-        blocked("Conditional PUTs are not atomic: eight concurrent ones had no single winner. Or a "
-                "runner's new keys would let the members of a series reach each other's objects.",
-                "Use AWS S3, SeaweedFS 4.47 or later, or MinIO with one server pool and our policy."),
+        blocked("The store's conditional PUTs are not atomic, so two processes could both commit "
+                "a round. Or the coordinator has new credentials, whose presigned URLs would let "
+                "sites reach each other's objects.",
+                "Use AWS S3, SeaweedFS 4.47 or later, or MinIO with one server pool and "
+                "[our policy](../guides/stores.md#on-minio)."),
         error(4, "The store lacks a required feature.", "Run `gradsharding doctor`."))
     TOO_MANY_OBJECTS = (
         "TooManyObjects",
@@ -153,8 +153,8 @@ class Reason(StrEnum):
         error(4, "The prefix contains too many objects.", "Use one prefix per round."))
     STORE_UNREACHABLE = (
         "StoreUnreachable",
-        blocked("Store requests fail with connection errors, timeouts or 5xx responses. In a "
-                "series, the message says if only the functions cannot use the store.",
+        blocked("Requests to the store, from the operator or the functions, fail with connection "
+                "errors, timeouts or 5xx responses.",
                 "Check the endpoint, the network policies and the store's health."),
         error(4, "The store is unreachable.", "Check the endpoint and the store's health."))
     FUNCTIONS_NOT_STARTING = (
@@ -168,13 +168,12 @@ class Reason(StrEnum):
         "PullSecretMissing",
         blocked("An image pull secret for Knative function pods is missing from the round's "
                 "namespace.",
-                "Create it, or remove it from `GRADSHARDING_FUNCTION_PULL_SECRETS`. The operator "
-                "checks again within a minute."),
+                "Create it, or remove it from `GRADSHARDING_FUNCTION_PULL_SECRETS`."),
         knative("An image pull secret was missing for 10 minutes (Helm: `functions.startSeconds`).",
                 "Create the Secret named in the message."))
 
     UPDATES_REJECTED = "UpdatesRejected", event(
-        "Updates were rejected during collection, or excluded after planning.",
+        "The round has left out invalid updates.",
         "The message names one. `gradsharding plan` and the manifest list them all.")
     NODE_LOST = "NodeLost", event(
         "A node with function pods stopped responding, so unfinished shards are retried.",
@@ -196,33 +195,36 @@ class Reason(StrEnum):
         "An identical round already succeeded and no update is new or changed. Its output is kept.")
 
     QUORUM_NOT_MET = "QuorumNotMet", failure(
-        "Fewer than `minCount` updates were usable at the deadline or after exclusions.",
-        "The message shows the first rejection. `gradsharding plan` lists them all.")
+        "Fewer than `minCount` updates were usable at the deadline, or remained after invalid ones "
+        "were excluded.",
+        "`gradsharding plan` lists the rejected updates.")
     PROTOCOL_FAILED = "ProtocolFailed", failure(
-        "With `secureAggregation`: the round's published objects are damaged or belong to another "
-        "roster or round, the revealed shares are wrong, or the round has failed before.",
+        "With `secureAggregation`: the protocol's stored messages are damaged or belong to other "
+        "members or another round, a site sent wrong data for removing the masks, or the round has "
+        "failed before.",
         "Continue with the next round: a secure round never runs again. If it recurs, check who "
         "can write to the bucket, and the member that the message names.")
     LAYOUTS_DISAGREE = "LayoutsDisagree", failure(
         "At the deadline, no layout (tensor names, shapes and dtypes) was shared by more than half "
         "of the updates. Floating-point dtypes may differ.",
-        "Delete the incorrect updates. The message lists the layouts and their differences, also "
-        "during collection.")
+        "Delete the incorrect updates.")
     INVALID_UPDATE = "InvalidUpdate", failure(
-        "An update is invalid, changed or deleted, and `invalidUpdatePolicy` is `Fail`; or `ModularSum` would leave one out.",
+        "An update is invalid, changed or deleted, and `invalidUpdatePolicy` is `Fail`. Or the "
+        "method `ModularSum`, which needs every update, would leave one out.",
         "Delete the update, or use `Exclude`. For `ModularSum`, set `maxCount` to the number of clients.")
     BOOL_DISAGREES = "BoolDisagrees", failure(
         "A boolean tensor differs between updates.",
         "Send the same values from every client, or omit the tensor.")
     QUANTIZED_DISAGREES = "QuantizedDisagrees", failure(
-        "No majority of the updates shares the same quantized weights, or the same `indices`, `ids` or `classes_`.",
+        "Quantized weights and identifiers (`indices`, `ids` or `classes_`) cannot be averaged, "
+        "and no majority of the updates agrees on them.",
         "Keep quantized weights frozen and train adapters, or dequantize them before saving. "
         "Give all sites the same identifiers, or exclude them.")
     OVERFLOW = "Overflow", failure(
         "A sum of F64 values overflowed.", "Scale the updates down, or send F32.")
     OUTPUT_EXISTS = (
         "OutputExists",
-        failure("The key of the round's model, state or patch already holds another object.",
+        failure("The key of the model, or of another output, already holds a different object.",
                 "Delete the object, or choose another key."),
         series("Unknown", "Another round has written, or started to write, a round's output.",
                "Let the round named in the message finish, or delete its output."))
@@ -243,31 +245,30 @@ class Reason(StrEnum):
         "A stored document of the round was written by a later release, or is damaged.",
         "Upgrade to that release, or delete the objects named in the message.")
     MEMORY_TOO_SMALL = "MemoryTooSmall", failure(
-        "A function has too little memory for the smallest part and its task, or too small a CPU "
-        "share to process it in time.",
-        "Increase `memoryMiB` to the value in the message.")
+        "A function has too little memory for even one part of the model, or too little CPU, which "
+        "depends on memory, to process it in time.",
+        "Increase `memoryMiB`.")
     METHOD_NEEDS_MEMORY = "MethodNeedsMemory", failure(
-        "The [method](../concepts/methods.md) needs 64 KiB of every update in memory at once, "
-        "or the [parts of its outputs](limits.md#patches), which does not fit.",
-        "Increase `memoryMiB` or `timeoutSeconds` to the value in the message, or use fewer updates.")
+        "A function has too little memory for the [method](../concepts/methods.md), such as a "
+        "median of many updates, or for [compression](limits.md#patches).",
+        "Increase `memoryMiB` or `timeoutSeconds`, or use fewer updates.")
     BASE_UNUSABLE = "BaseUnusable", failure(
         "The `aggregation.base` model is missing, unreadable, changed during the round, has "
-        "invalid values, is an encoded update or a patch, or has no tensor that `updates.tensors` "
-        "selects. Also reported if "
-        "`output.configFrom` has no `config.json` or other entry point of a loader.",
+        "invalid values, is a compressed update or patch, or has no tensor that `updates.tensors` "
+        "selects. Or `output.configFrom` has no `config.json` or similar file.",
         "Fix the object named in the message.")
     STATE_UNUSABLE = "StateUnusable", failure(
         "A file under `aggregation.state` is missing, unreadable, invalid, changed during the "
         "round, or belongs to another model.",
         "Fix the file, or remove `state` to start from zeros.")
     DIVERGED = "Diverged", failure(
-        "The base plus the step or the aggregate is too large for its dtype, or the step is too "
-        "large for the state or the patch.",
-        "Lower `serverLearningRate`, clip the updates, or store the base in a wider dtype.")
+        "A value of the new model, of the optimizer's state or of a compressed step overflows its "
+        "dtype.",
+        "Lower `serverLearningRate`, clip the updates, or store the model in a wider dtype.")
     CUSTOM_METHOD_FAILED = "CustomMethodFailed", failure(
         "Your [own function](custom-methods.md#mistakes) raised an exception, returned a wrong "
-        "shape or NaN, mixed columns, or ran out of memory. The updates are kept, and a series "
-        "does not skip the round.",
+        "shape or NaN, let one weight's result depend on other weights, or ran out of memory. The "
+        "updates are kept, and a series does not skip the round.",
         "[Fix the function](custom-methods.md#after-a-failure), and run the round again.")
     CUSTOM_METHOD_UNAVAILABLE = "CustomMethodUnavailable", failure(
         "The reducer lacks the file that `aggregation.custom` names, or its digest differs. A "
@@ -282,35 +283,35 @@ class Reason(StrEnum):
         "A part of the model fits neither in a function's memory nor, within the timeout, in a "
         "temporary file. Or an output would exceed a [limit](limits.md#model-size) on its parts or "
         "its header.",
-        "Increase `memoryMiB` or `timeoutSeconds` to the value in the message, or aggregate fewer "
-        "tensors.")
+        "Increase `memoryMiB` or `timeoutSeconds`, or aggregate fewer tensors.")
     TIMEOUT_TOO_SHORT = "TimeoutTooShort", failure(
         "Reading one part of every update would take more than half of `timeoutSeconds`.",
-        "Increase it to the value in the message. If 900 is not enough, use fewer updates.")
+        "Increase it, or use fewer updates.")
     TASK_TOO_LARGE = "TaskTooLarge", failure(
-        "A task exceeds 5 MiB as sent or 16 MiB unpacked, or the plan exceeds 60 MiB.",
-        "Set `maxCount` or `shards` as the message suggests, shorten the updates' keys, or use one "
-        "tensor order on all clients.")
+        "The request to a function, which lists all that it must read, exceeds 5 MiB as sent or "
+        "16 MiB unpacked. Or the round's plan exceeds 60 MiB.",
+        "Lower `maxCount`, raise `shards`, shorten the updates' keys, or use one tensor order on "
+        "all clients.")
     OUT_OF_MEMORY = (
         "OutOfMemory",
         failure("Functions run out of memory even with the smallest reads.",
-                "Increase `memoryMiB`, or the enclosing limit that the message names."),
+                "Increase `memoryMiB`, or another memory limit that the message names."),
         event("A function ran out of memory, and its shard is retried with smaller reads.",
               "Increase `memoryMiB` if this happens often."))
     FUNCTION_TIMED_OUT = "FunctionTimedOut", failure(
-        "`backoffLimit` was exhausted by invocations that timed out without finishing a part.",
+        "A shard's invocations timed out without progress more often than `backoffLimit` allows.",
         "Increase `timeoutSeconds`, or the ingress's timeout if the message names it, and check "
         "the store's throughput.")
     FUNCTION_FAILED = "FunctionFailed", failure(
-        "`backoffLimit` was exhausted by invocations that failed.",
+        "A shard's invocations failed more often than `backoffLimit` allows.",
         "See the last error in the message.")
     FUNCTION_OUTDATED = "FunctionOutdated", failure(
         "The function's reducer is from an earlier release and cannot run this round.",
-        "Update the function as the message describes, and run the round again.")
+        "Update the function.")
     DISK_UNUSABLE = "DiskUnusable", failure(
         "The round's parts do not fit in a function's memory, and the disk for its temporary "
         "files is full, read-only or missing. A series waits for a repair.",
-        "Provide the disk space, or increase `memoryMiB` to the value in the message.")
+        "Provide the disk space, or increase `memoryMiB`.")
     NO_PROGRESS = "NoProgress", failure(
         "No part finished for `timeoutSeconds` plus 10 minutes while the platform was throttled or "
         "unreachable.",
@@ -320,16 +321,15 @@ class Reason(StrEnum):
         blocked("The store rejects requests: bad credentials, a missing bucket or no permission, "
                 "or it is full or read-only.",
                 "See the store's error code in the message."),
-        failure("The store rejected fresh presigned URLs twice in a row. A series waits instead "
-                "if it rejected a write, or expired or unknown keys.",
+        failure("The store rejected the functions' presigned URLs, even after they were renewed.",
                 "Check permissions to GET updates and PUT the output, and check for clock skew."))
     UPLOAD_LOST = "UploadLost", failure(
         "The store discarded or failed to complete the multipart upload three times.",
         "Check the store's log. Look for a lifecycle rule or `stale_uploads_expiry` shorter than "
         "the round, or another writer to the key.")
     PARTS_REJECTED = "PartsRejected", failure(
-        "The store still rejects acknowledged parts after the round has replaced its upload twice, "
-        "or requires equal part sizes that the layout does not allow.",
+        "The store keeps refusing to join parts that it has accepted. Or it requires parts of "
+        "equal size, which this model does not allow.",
         "Check the store's log and `parts-unequal` in `gradsharding doctor`.")
 
     # Knative
@@ -439,7 +439,7 @@ class Reason(StrEnum):
     ROLE_UNUSABLE = "RoleUnusable", deployment(
         "Lambda cannot assume the role.", "See Lambda's error in the message.")
     ORIGINS_MISSING = "OriginsMissing", deployment(
-        "The stores that the function may connect to were not specified.",
+        "A new function needs `--allow-origin`, the store that it may connect to.",
         "Pass the option named in the message.")
     SETTING_REFUSED = "SettingRefused", deployment(
         "Lambda rejected a setting.", "See Lambda's error in the message.")

@@ -74,7 +74,8 @@ FACTS: tuple[Fact, ...] = (
          urls.url_cannot_copy,
          without="a compromised client or function with such a URL can read every object that the "
          "signing credentials can read"),
-    Fact("minio-policy", "If the store is MinIO, it denies unsigned trailers and archive extraction.",
+    Fact("minio-policy",
+         "If the store is MinIO, it denies uploads with unsigned trailers or archives to extract.",
          f"{_MINIO_USER}; a MinIO from before February 2026, such as that of January 2025, may also "
          "need a proxy that responds with 403 to the header X-Amz-Meta-Snowball-Auto-Extract",
          minio_policy.risky_uploads_are_denied,
@@ -92,7 +93,7 @@ FACTS: tuple[Fact, ...] = (
          "use one float dtype and select all tensors in rounds with optimizer state, or use "
          "another store",
          uploads.unequal_parts_are_joined,
-         without="a round whose layout does not allow equal part sizes fails with PartsRejected"),
+         without="a round fails with PartsRejected unless its model allows equal parts"),
     Fact("parts-unknown", "CompleteMultipartUpload rejects a missing part or a wrong ETag.",
          _OTHER_STORE, uploads.unknown_parts_are_rejected),
     Fact("parts-small", "CompleteMultipartUpload rejects a small part other than the last.",
@@ -114,8 +115,8 @@ FACTS: tuple[Fact, ...] = (
          _OTHER_STORE, uploads.uploads_of_one_key),
     Fact("conditional-overwrite", "A PUT with If-Match replaces only the object with that ETag.",
          f"{_ONE_POOL} otherwise {_HEADERS}", objects.overwrites_what_was_read,
-         without="a paused operator may set the pointer of a series back until the active one "
-         "fixes it; if the store rejects every such PUT, a series cannot have a pointer"),
+         without="a paused operator may announce an old round to the sites, until the active one "
+         "corrects it; if the store rejects every such PUT, a series cannot announce rounds"),
     Fact("metadata", "User metadata of an object is preserved.",
          "make proxies forward x-amz-meta-* headers, or store num_examples in each update file",
          objects.metadata_is_kept,
@@ -130,7 +131,7 @@ FACTS: tuple[Fact, ...] = (
          without="writes with credentials rely on TLS for integrity"),
     Fact("clock", "The store's clock is within a minute of this machine's.",
          SKEW_FIX, urls.clocks_agree,
-         without="the sites of a series that runs here misjudge the time left in each round"),
+         without="sites misjudge the deadlines of a series that this machine runs"),
     Fact("versions", "An overwritten or deleted version can still be read.",
          _OTHER_STORE, objects.versions,
          without="an update that is overwritten during a round is excluded"),

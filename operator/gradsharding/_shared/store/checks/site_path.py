@@ -89,9 +89,9 @@ class SitePath:
             Fact("site-certificate", "The certificate at that address, if any, is trusted.",
                  _CERTIFICATE, self._certificate,
                  without="only sites that have the CA's certificate can connect"),
-            Fact("site-cache", "A site sees a changed document immediately.",
+            Fact("site-cache", "No cache hides a changed object from sites.",
                  _CACHE, self._cache),
-            Fact("site-missing-key", "A site gets the store's own response for a missing key.",
+            Fact("site-missing-key", "No gateway replaces the store's response for a missing key.",
                  _ERRORS, self._missing_key),
             Fact("site-upload", "A site's largest request is accepted.",
                  _METHODS, self._upload),
@@ -101,12 +101,12 @@ class SitePath:
         """Return all checks, in the order in which they must run."""
         return (
             *self.quick_facts(),
-            Fact("site-headers", "A site's ranges, conditions and ETags are forwarded.",
+            Fact("site-headers", "Gateways forward range, conditional and ETag headers.",
                  _HEADERS, self._headers),
             Fact("site-parts", "A site can complete an upload in parts.",
                  _METHODS, self._parts,
                  without="a site must send each update in one request"),
-            Fact("site-time-limit", "A slow site has time for its largest request.",
+            Fact("site-time-limit", "Gateways wait for a slow site's largest request.",
                  _TIME_LIMIT, self._time_limit,
                  without="slow sites lose time on uploads that are cut off"),
         )  # fmt: skip
