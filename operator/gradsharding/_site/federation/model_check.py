@@ -195,9 +195,10 @@ def _wrong_content(update: UpdateHeader, pointer: Pointer) -> str | None:
     if not pointer.takes_marked_deltas:
         return wrong_content(content, pointer.content)
     if content is None:
+        # These are the round's own words, which are part of a stored plan's digest.
         return (
-            "it lacks the metadata key gradsharding.content, which a round with compression or "
-            "late updates requires: save it with as_delta"
+            "it is not marked as Deltas, which a round with compression or late updates requires: "
+            "save it with as_delta"
         )
     return wrong_content(content, DELTAS)
 

@@ -185,7 +185,7 @@ LARGE = {
         ({"w": np.ones((300, 2), "f4")}, {"w": "int8"}, DELTAS, "transposed.*'w'"),
         ({}, {"l.scales": "int8"}, DELTAS, "'l.scales'.*cannot be encoded"),
         ({"l.scales": np.ones(256, "f2")}, {"w": "int8"}, DELTAS, "F16.*'l.scales'"),
-        ({}, {"w": "bf16"}, {}, "lacks the metadata key"),
+        ({}, {"w": "bf16"}, {}, "not marked as Deltas"),
         ({}, {"w": "int8"}, {}, "is not Deltas"),
         ({}, {"w": "int8"}, DELTAS | {ENCODING: '{"version":2}'}, "version 2"),
         ({}, {"w": "int8"}, DELTAS | {"gradsharding.patch": "{}"}, "patch"),
