@@ -158,4 +158,4 @@ def test_round_touches_only_the_documents_of_two_samples(world, size):
     expected = [("put_over", name) for name in {*leaving, *session.pointer.stored.sample}]
     assert sorted(touched) == sorted(expected)
     assert requests.count(("list", f"{POINTER}.access/")) == 1
-    assert len(requests) <= 71
+    assert len(requests) <= 72

@@ -93,7 +93,8 @@ def test_estimate_equals_the_counted_requests(front, store, tmp_path, mib, has_c
 def test_upload_of_an_earlier_release_is_recognized_without_reading_it(front, store, file):
     first = upload(file, store, KEY, part_bytes=16 * MIB)
     assert counted(front)["UploadPart"] == 3
-    again = upload(file, store, KEY, part_bytes=GROWN_PART)
+    upgraded = Store(front.endpoint, "clients", "access", "secret")  # It remembers no missing key.
+    again = upload(file, upgraded, KEY, part_bytes=GROWN_PART)
     assert (again.etag, again.bytes_sent) == (first.etag, 0)
     assert counted(front) == {"HeadObject": 1}
 
