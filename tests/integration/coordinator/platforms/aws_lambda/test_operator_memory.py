@@ -17,7 +17,7 @@ OTHER_MIB = 110
 """What a real operator needs beyond this script. With uncompressed tasks, it took 574 MiB for 470."""
 
 OPERATOR = f"""
-import asyncio, base64, os, random, resource, sys
+import asyncio, base64, os, random, sys
 from dataclasses import replace
 
 import gradsharding.kube.main
@@ -59,7 +59,8 @@ async def main():
         missing = {{shard: plan.shard_parts(shard) for shard in range({SHARDS})}}
         dispatcher.want(plan, "digest", missing, plan.sizing, ends=0)
     await asyncio.to_thread(sys.stdin.read)
-    print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10, flush=True)
+    # ru_maxrss would include the memory of pytest, from before the exec.
+    print(int(open("/proc/self/status").read().split("VmHWM:")[1].split()[0]) >> 10, flush=True)
     os._exit(0)
 
 
