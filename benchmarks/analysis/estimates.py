@@ -4,60 +4,37 @@ from __future__ import annotations
 
 from dataclasses import replace
 from math import comb
-from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from analysis.planned_rounds import PlannedRound
 from analysis.table_cells import MODELS, OURS
 
 from gradsharding._coordinator.planning.estimates.cost import Work, effort, of_readers, of_updates
-from gradsharding._coordinator.planning.inputs.sampling import SAMPLED_TENSORS
 from gradsharding._coordinator.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
 from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, RATES, egress_usd
 from gradsharding._tools.plans.waiting_cost import HOUR, WaitingCost, waiting_cost
-from gradsharding.api.sections import DEFAULT_CONCURRENCY
 from gradsharding_reducer.encoding import stored_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Mapping
 
 CLIENTS = 20
 HEADER_BYTES = 8_000
-_BEFORE_SAMPLING = "0.8.0"
-"""The release of the stored rounds that have a price, and whose coordinator sampled no values."""
 
 
 class Prediction(NamedTuple):
     """Today's estimate for a measured round. The errors are shares of the measured figures."""
 
     planned: PlannedRound
-    function_error: float
     time_error: float
     cost_error: float
-    coordinator_seconds: float
-    """The measured time outside the slowest function."""
-    measured_seconds: float
-
-    def time_error_at(self, request_seconds: float) -> float:
-        """Return the whole round's error if the coordinator's requests have this latency."""
-        seconds = self.planned.function_seconds + self.planned.coordinator_seconds(request_seconds)
-        return seconds / self.measured_seconds - 1
-
-
-def emulation_latency(rounds: Iterable[Prediction]) -> float:
-    """Return the median time that a wave of the coordinator's requests took in measured rounds."""
-    latencies = []
-    for row in rounds:
-        if row.planned.max_concurrency > DEFAULT_CONCURRENCY:
-            continue  # The CPU time for so many tasks would be mistaken for latency.
-        without_requests = row.planned.coordinator_seconds(0.0)
-        waves = row.planned.coordinator_seconds(1.0) - without_requests
-        latencies.append((row.coordinator_seconds - without_requests) / waves)
-    return median(latencies)
 
 
 def predictions(table: Mapping[str, Any]) -> list[Prediction]:
-    """Estimate each of our measured rounds, given ``table_rows.models``."""
+    """Estimate each of our measured rounds, given ``table_rows.models``.
+
+    They start with all updates stored, so they take a little longer than what ``plan`` estimates.
+    """
     found = []
     for model in table.values():
         for row in model.of(*OURS):
@@ -67,24 +44,11 @@ def predictions(table: Mapping[str, Any]) -> list[Prediction]:
             )
             prediction = Prediction(
                 planned,
-                function_error=planned.function_seconds / row.function_seconds - 1,
                 time_error=planned.seconds / row.seconds - 1,
                 cost_error=1000 * planned.usd / row.usd - 1,
-                coordinator_seconds=row.seconds - row.function_seconds,
-                measured_seconds=row.seconds,
             )
             found.append(prediction)
     return found
-
-
-def added_reads(release: str, has_base: bool = False) -> int:
-    """Return the reads that a round makes today, beyond those that a stored result counted.
-
-    The coordinator samples every update and the base, and reads the list of sites that get a view.
-    """
-    if release != _BEFORE_SAMPLING:
-        return 0
-    return SAMPLED_TENSORS * (CLIENTS + has_base) + 1
 
 
 def egress_per_round(model: str, encoding: str = "F32") -> float:

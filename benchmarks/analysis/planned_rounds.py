@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from functools import cache, cached_property
+from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from analysis.table_cells import DEFAULT_LIMIT
@@ -11,13 +11,8 @@ from baselines.ours import ON_LAMBDA
 from harness.specs import round_spec
 from harness.updates import Workload
 
-from gradsharding._coordinator.planning.estimates.cost import (
-    coordinator_seconds,
-    of_readers,
-    of_updates,
-)
+from gradsharding._coordinator.planning.estimates.cost import of_readers, of_updates
 from gradsharding._coordinator.planning.estimates.traffic import planned_bytes
-from gradsharding._coordinator.planning.estimates.workload import workload
 from gradsharding._coordinator.planning.inputs.layout import TensorLayout
 from gradsharding._coordinator.planning.inputs.participant import UpdateObject
 from gradsharding._coordinator.planning.outputs.base_model import (
@@ -30,9 +25,8 @@ from gradsharding._coordinator.planning.outputs.base_model import (
 )
 from gradsharding._coordinator.planning.planner import plan_before_updates
 from gradsharding._coordinator.planning.sizing.tuning import DEFAULT
-from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, RATES
+from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES
 from gradsharding._tools.plans.estimates import estimated
-from gradsharding._tools.plans.function_size import size_for
 from gradsharding_reducer.task import DELTAS, RESIDUAL, Extent
 
 if TYPE_CHECKING:
@@ -63,17 +57,6 @@ class PlannedRound:
         return len(self._plan.shards)
 
     @property
-    def function_seconds(self) -> float:
-        """Return the estimated time without the coordinator's part."""
-        return self.seconds - self.coordinator_seconds(RATES.request_seconds)
-
-    def coordinator_seconds(self, request_seconds: float) -> float:
-        """Return the coordinator's estimated time with a store of this latency."""
-        work = workload(self._plan, self._spec.function.timeout_seconds, DEFAULT)
-        rates = replace(RATES, request_seconds=request_seconds)
-        return coordinator_seconds(work, len(self._plan.shards), rates)
-
-    @property
     def usd(self) -> float:
         """Return the estimated cost of the aggregation, without the sites' requests."""
         sizes = planned_bytes(self._plan)
@@ -86,12 +69,6 @@ class PlannedRound:
     def functions_usd(self) -> float:
         """Return Lambda's estimated charge alone."""
         return self._estimate["usd_functions"]
-
-    def with_recommended_memory(self) -> PlannedRound:
-        """Return the same round in functions of the size that ``plan`` recommends."""
-        memory_mib = size_for(self._spec, [self._plan]).memory_mib
-        assert memory_mib is not None  # `size_for` raises if the round does not fit
-        return replace(self, memory_mib=memory_mib)
 
     @cached_property
     def _estimate(self) -> dict[str, float]:
@@ -117,13 +94,6 @@ class PlannedRound:
         layout = TensorLayout.of((name, dtype, shape) for name, shape in self.layout.tensors)
         base = _compressed_base(layout, self.encoding) if self.encoding else None
         return plan_before_updates(self._spec, layout, base, self.sites)
-
-
-@cache
-def recommended_mib(layout: Layout, sites: int, encoding: str | None, max_concurrency: int) -> int:
-    """Return the memory that ``plan`` recommends for a round with the default functions."""
-    planned = PlannedRound(layout, sites, encoding, max_concurrency=max_concurrency)
-    return planned.with_recommended_memory().memory_mib
 
 
 def _compressed_base(layout: TensorLayout, encoding: str) -> BaseModelPlan:

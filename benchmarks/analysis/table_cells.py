@@ -4,18 +4,20 @@ from dataclasses import dataclass
 from math import ceil
 from typing import NamedTuple
 
+from baselines.models.table import GRADSSHARDING, LAMBDA_FL, LIFL, MEASURED
 from baselines.systems import Tree
 from harness import layouts
 from harness.functions import MIB
 from harness.updates import Workload
 
-from gradsharding._coordinator.planning.estimates.recommendation import memory_candidates
+from gradsharding._coordinator.platforms.aws_lambda.deployment import MEMORY_MB
 from gradsharding.api.platforms import LAMBDA
 from gradsharding_reducer.encoding import QUANTIZATIONS, stored_bytes
 
 CLIENTS = 20
 MIN_MIB = 128
-DEFAULT_MIB = 256
+DEFAULT_MIB = MEMORY_MB
+COMPARED_MIB = (256, 384, 512)
 MAX_MIB = 10_240
 DEFAULT_LIMIT = LAMBDA.capabilities.concurrency_on_s3
 """The default with AWS S3. MinIO stands in for that, so the rounds set it themselves."""
@@ -31,9 +33,6 @@ COPIES = 3
 RUNTIME_MIB = 96
 """Memory for Python, numpy, boto3 and socket buffers. The paper allows 450 MiB."""
 
-MIN_STEP = 1.1
-"""A smaller step in memory buys too little CPU to change which size is recommended."""
-
 OURS = {"ours": None, "ours-int8": "int8", "ours-int1": "int1"}
 """Our systems, each with the encoding of its updates and its patch."""
 
@@ -47,45 +46,94 @@ CONCURRENT = "concurrent"
 MODES = (SAMPLE, IN_TURNS, CONCURRENT)
 """Run the largest function of each level, all functions one at a time, or all together."""
 
+FROM_LAST_UPDATE = "from-last-update"
+"""The mode of a sample of ours whose time begins when the last update reaches a waiting round."""
+
+
+class Cell(NamedTuple):
+    """A system, and the memory that each of its functions gets and pays for."""
+
+    system: str
+    limit: int
+    """The paper's number of shards, or our ``maxConcurrency``. A tree has one shard."""
+    memory_mib: int
+
+    @property
+    def encoding(self) -> str | None:
+        """Return the quantization of the updates and the patch, or None for a plain round."""
+        return OURS.get(self.system)
+
+
+DEFAULT = Cell("ours", DEFAULT_LIMIT, DEFAULT_MIB)
+
 
 class Model(NamedTuple):
-    """A model, and the numbers of functions among which the sharded systems divide it."""
+    """A model, and the settings that are published for it besides our own sizes."""
 
     layout: layouts.Layout
-    limits: tuple[int, ...]
-    paper_limits: tuple[int, ...] = ()
-    """Further numbers for the paper's algorithm, whose shards have no minimum size."""
+    near_our_cost: tuple[tuple[int, int], ...]
+    """The functions and MiB with which the paper's algorithm comes closest to our default's cost."""
+    others: tuple[Cell, ...]
+    """Settings that are cheaper or faster, and each run once."""
+    in_turns: tuple[Cell, ...] = ()
+    """Settings that also run every function, which checks the sampling."""
 
     @property
     def title(self) -> str:
         """Return the name and the size."""
         return f"{self.layout.name}, {self.layout.mebibytes:,} MiB"
 
+    @property
+    def on_aws(self) -> dict[Cell, float]:
+        """Return the settings that the paper has timed on AWS, with their seconds."""
+        return {
+            Cell(_SYSTEM_OF[row.system], row.shards, row.memory_mb): row.wall_seconds
+            for row in MEASURED
+            if row.model == self.layout.name and row.model in _CHECKED_ON_AWS
+        }
+
+
+_SYSTEM_OF = {GRADSSHARDING: "paper", LAMBDA_FL: "lambda-fl", LIFL: "lifl"}
+_CHECKED_ON_AWS = ("ResNet-18", "VGG-16")
+_OUR_EXTREMES = (Cell("ours", 16, 256), Cell("ours", DEFAULT_LIMIT, 1769))
 
 MODELS = {
-    "resnet18": Model(layouts.resnet18(), (4, 16), (1, 2, 8, 32, 64)),
-    "resnet18x5": Model(layouts.repeated(layouts.resnet18(), 5), (4, 16), (1,)),
-    "vgg16": Model(layouts.vgg16(), (4, 8, 16, 32, 64, 128), (1, 5)),
-    "gpt2-large": Model(layouts.gpt2_large(), (16, 64, 128), (4,)),
-    "5gb": Model(layouts.five_gigabytes(), (4, 16, 32, 64, 128), (48,)),
-}
-
-NEAR_OUR_COST = {
-    "resnet18": ((6, 1024), (7, 384), (7, 544), (7, 640), (8, 160)),
-    "vgg16": (
-        (18, 640),
-        (20, 544),
-        (21, 448),
-        (21, 544),
-        (22, 416),
-        (22, 480),
-        (23, 416),
-        (24, 352),
+    "resnet18": Model(
+        layouts.resnet18(),
+        near_our_cost=((6, 448), (6, 640), (7, 256), (7, 384)),
+        others=(
+            *_OUR_EXTREMES,
+            Cell("paper", 1, 224),
+            Cell("paper", 64, 1769),
+            Cell("lambda-fl", 1, 224),
+            Cell("lifl", 1, 256),
+        ),
+        in_turns=(Cell("ours", 16, 256), Cell("paper", 4, 472)),
     ),
-    "gpt2-large": ((24, 466), (28, 413), (33, 365), (33, 448), (40, 318)),
-    "5gb": ((40, 480), (48, 416), (56, 371), (64, 336)),
+    "vgg16": Model(
+        layouts.vgg16(),
+        near_our_cost=((20, 480), (22, 384), (22, 480), (23, 416), (24, 352)),
+        others=(
+            *_OUR_EXTREMES,
+            Cell("ours-int8", 16, 1024),
+            Cell("ours-int1", 16, 1024),
+            Cell("paper", 1, 1633),
+            Cell("paper", 5, 404),
+            Cell("paper", 128, 1769),
+            Cell("lambda-fl", 1, 1633),
+        ),
+    ),
+    "gpt2-large": Model(
+        layouts.gpt2_large(),
+        near_our_cost=((28, 413), (33, 365), (33, 448), (40, 318)),
+        others=(*_OUR_EXTREMES, Cell("paper", 128, 1769)),
+    ),
+    "5gb": Model(
+        layouts.five_gigabytes(),
+        near_our_cost=((48, 416), (56, 371), (56, 448), (64, 336)),
+        others=(*_OUR_EXTREMES, Cell("paper", 128, 1769)),
+    ),
 }
-"""The functions and MiB with which the paper's algorithm comes closest to our default's cost."""
 
 
 @dataclass(frozen=True)
@@ -103,32 +151,9 @@ class RepeatedUpdates(Workload):
         return [100 + 37 * (client % self.distinct) for client in range(self.clients)]
 
 
-class Cell(NamedTuple):
-    """A system, and the memory that each of its functions gets and pays for."""
-
-    system: str
-    limit: int
-    """The paper's number of shards, or our ``maxConcurrency``. A tree has one shard."""
-    memory_mib: int
-
-    @property
-    def encoding(self) -> str | None:
-        """Return the quantization of the updates and the patch, or None for a plain round."""
-        return OURS.get(self.system)
-
-
 def needed_mib(layout: layouts.Layout, shards: int = 1) -> int:
     """Return the memory that a baseline's function needs for one shard, or for the whole model."""
     return max(MIN_MIB, ceil(COPIES * layout.size / shards / MIB) + RUNTIME_MIB)
-
-
-def baseline_sizes(layout: layouts.Layout, shards: int) -> list[int]:
-    """Return a baseline's least memory and the larger sizes of ``plan``, if Lambda has enough."""
-    least_mib = needed_mib(layout, shards)
-    if least_mib > MAX_MIB:
-        return []
-    larger = [size for size in memory_candidates(least_mib) if size > MIN_STEP * least_mib]
-    return [least_mib, *larger]
 
 
 def input_bytes(layout: layouts.Layout, clients: int, encoding: str | None) -> int:

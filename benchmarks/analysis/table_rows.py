@@ -3,37 +3,33 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from itertools import pairwise
-from math import log
 from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from analysis.estimates import HEADER_BYTES, added_reads
+from analysis.estimates import HEADER_BYTES
 from analysis.estimates import clients_usd as transfers_usd
-from analysis.planned_rounds import recommended_mib
 from analysis.table_cells import (
     BASELINES,
     CLIENTS,
-    DEFAULT_LIMIT,
-    DEFAULT_MIB,
+    CONCURRENT,
+    DEFAULT,
     EQUAL_COST,
+    FROM_LAST_UPDATE,
+    IN_TURNS,
     MODELS,
     OURS,
     SAMPLE,
     SYSTEMS,
-    TREES,
     Cell,
-    baseline_sizes,
     needed_mib,
 )
 
 from gradsharding._coordinator.planning.estimates.cost import of_readers, of_updates
-from gradsharding._coordinator.planning.estimates.recommendation import TOLERANCE
 from gradsharding._coordinator.platforms.aws_lambda.prices import PRICES, function_usd
 from gradsharding_reducer.encoding import stored_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from harness.layouts import Layout
 
@@ -71,6 +67,9 @@ class ModelRows(NamedTuple):
     surroundings: Mapping[str, str]
     rows: list[Row]
     whole: list[Row]
+    from_last_update: Row | None
+    """Our default in a round that was waiting."""
+    on_aws: Mapping[Cell, float]
 
     @property
     def tree_mib(self) -> int:
@@ -90,7 +89,7 @@ class ModelRows(NamedTuple):
     @property
     def default(self) -> Row | None:
         """Return our row with the default settings."""
-        return self.at("ours", DEFAULT_LIMIT, DEFAULT_MIB)
+        return self.at(*DEFAULT)
 
     @property
     def rival(self) -> Row:
@@ -102,6 +101,11 @@ class ModelRows(NamedTuple):
         """Return that row's time as a multiple of our default's."""
         return self.rival.seconds / self.default.seconds
 
+    @property
+    def lead_at_rivals_cost(self) -> float:
+        """Return the lead over the fastest setting that costs about as much as that row."""
+        return at_equal_cost(self.of("paper"), self.rival).seconds / self.default.seconds
+
     def cheapest(self, *systems: str) -> Row | None:
         """Return the row of these systems with the lowest total cost."""
         return min(self.of(*systems), key=lambda row: row.total_usd, default=None)
@@ -109,27 +113,6 @@ class ModelRows(NamedTuple):
     def fastest(self, *systems: str) -> Row | None:
         """Return the row of these systems with the shortest time."""
         return min(self.of(*systems), key=lambda row: row.seconds, default=None)
-
-    def limits(self, system: str) -> list[int]:
-        """Return the limits on functions with which a system ran."""
-        return sorted({row.cell.limit for row in self.of(system)})
-
-    def small(self, system: str, limit: int) -> Row | None:
-        """Return our row in the default memory, or a baseline's in the least that it needs."""
-        size = DEFAULT_MIB if system in OURS else needed_mib(self.layout, limit)
-        return self.at(system, limit, size)
-
-    def recommended(self, system: str, limit: int) -> Row | None:
-        """Choose the memory as ``plan`` does. For a baseline, measured times replace estimates."""
-        if system in OURS:
-            size = recommended_mib(self.layout, CLIENTS, OURS[system], limit)
-            return self.at(system, limit, size)
-        sizes = baseline_sizes(self.layout, limit)
-        if not sizes or self.at(system, limit, sizes[-1]) is None:
-            return None
-        rows = self.of(system, limit=limit)
-        shortest = min(row.seconds for row in rows)
-        return next(row for row in rows if row.seconds <= TOLERANCE * shortest)
 
     def closest(self, baseline: Row) -> Row:
         """Return our plain row whose worse ratio to a baseline's time and cost is the lowest."""
@@ -140,10 +123,11 @@ class ModelRows(NamedTuple):
         """Return the baselines' rows that no plain round of ours matches in both time and cost."""
         return [row for row in self.of(*BASELINES) if _worse_ratio(self.closest(row), row) > 1]
 
-    def tree_ratio(self, system: str) -> float | None:
-        """Return the cheapest tree's cost as a multiple of a system's lowest, if a tree was run."""
-        tree = self.cheapest(*TREES)
-        return tree and tree.total_usd / self.cheapest(system).total_usd
+    @property
+    def beside_aws(self) -> list[tuple[Row, float]]:
+        """Return the rows of the settings that the paper has timed, each with its seconds on AWS."""
+        found = ((self.at(*cell), seconds) for cell, seconds in self.on_aws.items())
+        return [(row, seconds) for row, seconds in found if row is not None]
 
 
 def models(runs: Mapping[str, Any]) -> dict[str, ModelRows]:
@@ -152,27 +136,17 @@ def models(runs: Mapping[str, Any]) -> dict[str, ModelRows]:
     for name, model in MODELS.items():
         if name not in runs:
             continue
-        rows = rows_of(model.layout, runs[name]["rounds"], runs[name]["surroundings"]["release"])
+        rows = rows_of(model.layout, runs[name]["rounds"])
         found[name] = ModelRows(
             title=model.title,
             layout=model.layout,
             surroundings=runs[name]["surroundings"],
             rows=[row for row in rows if row.mode == SAMPLE],
-            whole=[row for row in rows if row.mode != SAMPLE],
+            whole=[row for row in rows if row.mode in (IN_TURNS, CONCURRENT)],
+            from_last_update=next((row for row in rows if row.mode == FROM_LAST_UPDATE), None),
+            on_aws=model.on_aws,
         )
     return found
-
-
-def crossover_bytes(table: Iterable[ModelRows], system: str) -> float | None:
-    """Interpolate, on logarithmic scales, the size from which a system costs less than the trees."""
-    with_trees = [model for model in table if model.of(*TREES)]
-    for smaller, larger in pairwise(with_trees):
-        below = smaller.tree_ratio(system)
-        above = larger.tree_ratio(system)
-        if below < 1 <= above:
-            fraction = log(1 / below) / log(above / below)
-            return smaller.layout.size * (larger.layout.size / smaller.layout.size) ** fraction
-    return None
 
 
 def at_equal_cost(baseline: Sequence[Row], ours: Row) -> Row:
@@ -207,14 +181,13 @@ def _worse_ratio(row: Row, baseline: Row) -> float:
 
 
 def rows_of(
-    layout: Layout, rounds: Sequence[Mapping[str, Any]], release: str, clients: int = CLIENTS
+    layout: Layout, rounds: Sequence[Mapping[str, Any]], clients: int = CLIENTS
 ) -> list[Row]:
     """Return one row for the saved rounds of each cell and mode."""
     groups = defaultdict(list)
     for saved in rounds:
         cell = Cell(saved["system"], saved["limit"], saved["memory_mib"])
-        added = added_reads(release, has_base=bool(cell.encoding)) if cell.system in OURS else 0
-        groups[cell, saved["mode"]].append({**saved, "gets": saved["gets"] + added})
+        groups[cell, saved["mode"]].append(saved)
     rows = [
         Row(
             cell=cell,

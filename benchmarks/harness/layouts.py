@@ -139,12 +139,6 @@ def compared_models() -> dict[str, Layout]:
     return {layout.name: layout for layout in models}
 
 
-def repeated(layout: Layout, times: int) -> Layout:
-    """Return a model with several copies of another's tensors."""
-    tensors = [(f"{copy}.{name}", shape) for copy in range(times) for name, shape in layout.tensors]
-    return Layout(f"{times} \N{MULTIPLICATION SIGN} {layout.name}", tuple(tensors))
-
-
 def uniform(mebibytes: int) -> Layout:
     """Return a model made of 16 MiB layers. The last one holds the remainder."""
     sizes = (min(16, mebibytes - start) for start in range(0, mebibytes, 16))

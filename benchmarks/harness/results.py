@@ -19,10 +19,7 @@ if TYPE_CHECKING:
 
 DIRECTORY = Path(__file__).parents[1] / "results"
 RESULTS = DIRECTORY / "side_by_side.json"
-EQUAL_COST_RESULTS = DIRECTORY / "equal_cost.json"
 TABLE_RESULTS = DIRECTORY / "table.json"
-CALIBRATION_RESULTS = DIRECTORY / "calibration.json"
-"""Our rounds on the processor that the planner's estimates assume, in the format of the table."""
 GROWTH_RESULTS = DIRECTORY / "growth.json"
 MICRO_RESULTS = DIRECTORY / "micro"
 

@@ -17,9 +17,9 @@ from analysis import (
     table_rows,
     whole_round,
 )
+from analysis.table_cells import COMPARED_MIB
 from harness.results import (
     COST,
-    EQUAL_COST_RESULTS,
     GROWTH_RESULTS,
     MICRO_RESULTS,
     RESULTS,
@@ -43,9 +43,6 @@ TEMPLATES = Path(__file__).with_name("templates")
 PAGES = sorted(template.stem for template in TEMPLATES.glob("[!_]*.md.j2"))
 """The pages that have a template. The others are edited directly."""
 
-_PAPER_MODELS = ("resnet18", "vgg16", "gpt2-large", "5gb")
-_SWEPT_MODELS = ("vgg16", "5gb")
-
 README = DOCS.parents[1] / "README.md"
 LARGE_MODEL_GUIDE = DOCS.parent / "guides" / "large-model.md"
 
@@ -58,8 +55,6 @@ def write_pages(directory: Path = DOCS) -> None:
         LARGE_MODEL_GUIDE.write_text(render_large_model_guide(values), encoding="utf-8")
     for name, text in render_pages(values).items():
         (directory / name).write_text(text, encoding="utf-8")
-    swept = [values["table"][model] for model in _SWEPT_MODELS]
-    charts.cost_by_time(directory / "cost-and-time.png", swept)
     if runs := values["micro"].get("compressed_series"):
         curves = {name: points for run in runs for name, points in run["results"]["curves"].items()}
         charts.loss_by_bytes(directory / "compression.png", curves)
@@ -92,15 +87,11 @@ def _with_section(page: Path, heading: str, section: str) -> str:
 def context() -> dict[str, Any]:
     """Read and analyze all stored results."""
     main = ResultFile(RESULTS)
-    table = table_rows.models(read_json(TABLE_RESULTS))
     return {
         "environment": main.environment,
         "speed": comparison.tables(main.trials, SPEED),
-        "cost": comparison.tables(main.trials, COST),
         "caps": comparison.caps(main.trials),
-        "table": table,
-        "equal_cost": table_rows.models(read_json(EQUAL_COST_RESULTS)),
-        "paper_models": [table[name] for name in _PAPER_MODELS],
+        "table": table_rows.models(read_json(TABLE_RESULTS)),
         "growth": read_json(GROWTH_RESULTS),
         "micro": {file.stem: read_json(file) for file in MICRO_RESULTS.glob("*.json")},
         "paper_model": paper_model.summarize(),
@@ -145,6 +136,7 @@ def _environment() -> Environment:
         )
     }
     environment.globals |= {
+        "COMPARED_MIB": COMPARED_MIB,
         "estimates": estimates,
         "large_model": large_model,
         "option_costs": option_costs,

@@ -1,8 +1,7 @@
 """Compare one model's rounds with the paper's algorithm and the trees, under emulated Lambda limits.
 
 Each round is saved under benchmarks/results/begun/, so a further command resumes or extends the run.
-With --publish, the run replaces this model's results in benchmarks/results/table.json, or with
---equal-cost in equal_cost.json.
+With --publish, the run replaces this model's results in benchmarks/results/table.json.
 The large models need up to 16 GiB of memory and 21 GB in the temporary directory.
 """
 
@@ -10,6 +9,7 @@ from __future__ import annotations
 
 import signal
 import tempfile
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,16 +19,17 @@ from analysis.table_cells import (
     MIN_MIB,
     MODELS,
     MODES,
-    NEAR_OUR_COST,
     SAMPLE,
     SYSTEMS,
+    TREES,
+    Cell,
     RepeatedUpdates,
 )
 from harness.arguments import parser_for, positive
 from harness.functions import Functions
 from harness.machine import environment, require_kernels
 from harness.native import Native
-from harness.results import DIRECTORY, EQUAL_COST_RESULTS, TABLE_RESULTS, read_json, write_json
+from harness.results import DIRECTORY, TABLE_RESULTS, read_json, write_json
 from reporting.pages import write_pages
 from suites.comparison.runner import limits
 from suites.paper.measure import Bench
@@ -47,22 +48,26 @@ def parse(arguments: Sequence[str] | None) -> Namespace:
     numbers = {"nargs": "+", "type": positive, "default": ()}
     add("model", choices=MODELS)
     add_minio_option(parser)
-    add("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS, help="default: all")
-    add("--functions", **numbers, metavar="M", help="most functions of a sharded system")
-    add("--memory", **numbers, metavar="MIB", help="default: the least and the recommended")
-    add("--repeats", type=positive, default=1, metavar="K", help="rounds per cell (default: 1)")
+    add("--system", choices=SYSTEMS, help="measure this system instead of the published cells")
+    add("--functions", **numbers, metavar="M", help="its most functions (default: 1)")
+    add("--memory", **numbers, metavar="MIB", help="its memory sizes")
+    add("--repeats", type=positive, default=1, metavar="K", help="its rounds per cell (default: 1)")
     add(
         "--mode",
         choices=MODES,
         default=SAMPLE,
         help="run the largest function of each level (default), all in turns, or all together",
     )
-    add("--equal-cost", action="store_true", help="compare only our default, at its own cost")
     add("--anew", action="store_true", help="discard the saved rounds of this model")
     add("--publish", action="store_true", help="update the results and the pages")
     options = parser.parse_args(arguments)
-    if options.equal_cost and (options.model not in NEAR_OUR_COST or options.mode != SAMPLE):
-        parser.error(f"--equal-cost takes no --mode, and one of {', '.join(NEAR_OUR_COST)}.")
+    has_setting = options.functions or options.memory or options.mode != SAMPLE
+    if options.system is None and (has_setting or options.repeats > 1):
+        parser.error("--functions, --memory, --repeats and --mode need --system.")
+    if options.system is not None and (options.publish or not options.memory):
+        parser.error("--system needs --memory. To publish its cells, run again without it.")
+    if options.system in TREES and options.functions:
+        parser.error("A tree chooses its own number of functions: remove --functions.")
     for size in options.memory:
         if not MIN_MIB <= size <= MAX_MIB:
             parser.error(f"--memory is {size}, but Lambda offers {MIN_MIB} to {MAX_MIB} MiB.")
@@ -75,8 +80,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     program = find_minio(options.minio)
     require_kernels()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    kind = "equal-cost" if options.equal_cost else "paper"
-    file = DIRECTORY / "begun" / f"{kind}-{options.model}.json"
+    file = DIRECTORY / "begun" / f"paper-{options.model}.json"
     model = MODELS[options.model]
     with (
         Native() as native,
@@ -90,14 +94,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         del surroundings["command"]  # A run can take several, and each round names its setting.
         begin(file, surroundings, anew=options.anew)
         bench = Bench(store, native, functions, RepeatedUpdates(model.layout, CLIENTS))
-        sweep = Sweep(bench, model, file, options.mode, options.repeats)
-        if options.equal_cost:
-            sweep.measure_at_equal_cost(NEAR_OUR_COST[options.model])
-        else:
-            for system in options.systems:
-                sweep.measure(system, options.functions, options.memory)
+        sweep = Sweep(bench, model, file)
+        if options.system is None:
+            sweep.measure_published()
+        for limit, memory_mib in product(options.functions or [1], options.memory):
+            sweep.measure(Cell(options.system, limit, memory_mib), options.mode, options.repeats)
     if options.publish:
-        publish(options.model, file, EQUAL_COST_RESULTS if options.equal_cost else TABLE_RESULTS)
+        write_json(TABLE_RESULTS, {**read_json(TABLE_RESULTS), options.model: read_json(file)})
+        write_pages()
     return 0
 
 
@@ -106,22 +110,6 @@ def begin(file: Path, surroundings: Mapping[str, str], *, anew: bool) -> None:
     if anew or not file.exists():
         write_json(file, {"surroundings": surroundings, "rounds": []})
     saved = read_json(file)["surroundings"]
-    for key in ("machine", "release"):
+    for key in ("machine", "release", "limits"):
         if saved[key] != surroundings[key]:
-            raise SystemExit(f"{file} has rounds of another {key}. Restart with --anew.")
-
-
-def publish(model: str, file: Path, results: Path) -> None:
-    """Replace a model's published run, unless the pages would lose one of its systems."""
-    run = read_json(file)
-    published = read_json(results)
-    earlier = published.get(model, {}).get("rounds", ())
-    needed = {"ours", "paper", *(saved["system"] for saved in earlier)}
-    sampled = {saved["system"] for saved in run["rounds"] if saved["mode"] == SAMPLE}
-    if missing := sorted(needed - sampled):
-        raise SystemExit(
-            "The rounds are saved but not published, because the pages need more systems. "
-            f"Add them with --systems {' '.join(missing)}, without --anew or --mode."
-        )
-    write_json(results, {**published, model: run})
-    write_pages()
+            raise SystemExit(f"{file} has rounds with other {key!r}. Restart with --anew.")

@@ -2,7 +2,7 @@
 
 Only the largest shard is timed. Its slices run one at a time, and a round takes the slowest of them,
 the join and the coordinator's time.
-The emulation has neither S3's latency nor its limit on requests per second.
+The emulation lacks S3's limit on requests per second.
 The paper's algorithm runs near the slices' cost, and with as many functions. A server's time is the
 least that its link allows.
 """
@@ -11,10 +11,18 @@ from __future__ import annotations
 
 import tempfile
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from analysis.table_cells import DEFAULT_LIMIT, DEFAULT_MIB, SAMPLE, Cell, RepeatedUpdates
+from analysis.table_cells import (
+    DEFAULT_LIMIT,
+    DEFAULT_MIB,
+    HEADLINE_ROUNDS,
+    SAMPLE,
+    Cell,
+    RepeatedUpdates,
+)
 from analysis.table_rows import at_equal_cost, rows_of
 from harness import layouts
 from harness.arguments import parser_for
@@ -25,9 +33,9 @@ from suites.micro.recording import add_output_option, record, save_parts
 from suites.paper.measure import Bench
 from suites.paper.store import add_minio_option, find_minio, running
 
-from gradsharding_reducer import __version__
-
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from analysis.table_rows import Row
     from suites.paper.measure import Measurement
 
@@ -48,38 +56,51 @@ class Case(NamedTuple):
 CASES = {
     "resnet18-200": Case(layouts.resnet18(), 200),
     "resnet18-200-512": Case(layouts.resnet18(), 200, memory_mib=512),
-    "resnet18-1000": Case(layouts.resnet18(), 1000, near_our_cost=((9, 1024), (10, 448))),
+    "resnet18-1000": Case(layouts.resnet18(), 1000, near_our_cost=((8, 768), (9, 448), (10, 320))),
     "4mb-200": Case(layouts.small(1_000_000), 200, limit=16),
     "4mb-200-1024": Case(layouts.small(1_000_000), 200, limit=16, memory_mib=1024),
 }
 
 
 def measure(bench: Bench, case: Case) -> dict[str, Any]:
-    """Measure one round of each kind. Costs are those of 1,000 rounds, with the sites' requests."""
+    """Measure each kind of round. Costs are those of 1,000 rounds, with the sites' requests."""
     ours = Cell("ours", case.limit, case.memory_mib)
-    whole = _row(case, ours, bench.run(ours, SAMPLE))
-    sliced = _row(case, ours, bench.run_sliced(ours))
+    whole = _row(case, _rounds(ours, partial(bench.run, ours, SAMPLE)))
+    sliced = _row(case, _rounds(ours, partial(bench.run_sliced, ours)))
+    waiting = _row(case, _rounds(ours, partial(bench.run_sliced, ours, from_last_update=True)))
+    wide = Cell("paper", sliced.functions, MB_PER_PROCESSOR)
+    paper = _row(case, _rounds(wide, partial(bench.run, wide, SAMPLE)))
     server_seconds = case.updates * case.layout.size / SERVER_BYTES_PER_SECOND
     found = {
         "whole": _described(whole),
         "sliced": _described(sliced),
-        "share_of_whole": sliced.seconds / whole.seconds,
+        "paper": [_described(paper)],
+        "seconds_from_last_update": waiting.seconds,
         "share_of_server": sliced.seconds / server_seconds,
     }
     if case.near_our_cost:
-        found["seconds_from_last_update"] = bench.run_sliced(ours, from_last_update=True).seconds
-    settings = (*case.near_our_cost, (sliced.functions, MB_PER_PROCESSOR))
-    cells = [Cell("paper", *setting) for setting in settings]
-    rows = [_row(case, cell, bench.run(cell, SAMPLE)) for cell in cells]
-    found["paper"] = [_described(row) for row in rows]
-    if case.near_our_cost:
-        found["rival"] = _described(at_equal_cost(rows, sliced))
+        found["rival"] = _described(_rival(bench, case, sliced))
     return found
 
 
-def _row(case: Case, cell: Cell, measured: Measurement) -> Row:
-    saved = {**cell._asdict(), "mode": SAMPLE, **asdict(measured)}
-    (row,) = rows_of(case.layout, [saved], __version__, case.updates)
+def _rival(bench: Bench, case: Case, ours: Row) -> Row:
+    """Try the settings near our cost once each, and repeat the best."""
+    cells = [Cell("paper", *setting) for setting in case.near_our_cost]
+    tried = {cell: _rounds(cell, partial(bench.run, cell, SAMPLE), 1) for cell in cells}
+    best = at_equal_cost([_row(case, rounds) for rounds in tried.values()], ours).cell
+    repeats = _rounds(best, partial(bench.run, best, SAMPLE), HEADLINE_ROUNDS - 1)
+    return _row(case, tried[best] + repeats)
+
+
+def _rounds(
+    cell: Cell, run: Callable[[], Measurement], count: int = HEADLINE_ROUNDS
+) -> list[dict[str, Any]]:
+    return [{**cell._asdict(), "mode": SAMPLE, **asdict(run())} for _ in range(count)]
+
+
+def _row(case: Case, rounds: list[dict[str, Any]]) -> Row:
+    (row,) = rows_of(case.layout, rounds, case.updates)
+    cell = row.cell
     print(
         f"{case.updates} updates, {cell.system}, {row.functions} functions of {cell.memory_mib} MiB: "
         f"{row.seconds:.1f} s, ${row.total_usd:.2f}",
@@ -93,6 +114,7 @@ def _described(row: Row) -> dict[str, Any]:
         "functions": row.functions,
         "memory_mib": row.cell.memory_mib,
         "seconds": row.seconds,
+        "times": row.times,
         "function_seconds": row.function_seconds,
         "usd": row.total_usd,
         "sites_usd": row.clients_usd,

@@ -11,6 +11,7 @@ import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 import urllib3
@@ -50,9 +51,9 @@ class SampledPlatform(MeasuredPlatform):
         self._results: list[ReduceResult] = []
         self.stopped_seconds = 0.0
 
-    @property
+    @cached_property
     def largest(self) -> ReduceTask:
-        """Return the first task of the shard that is computed."""
+        """Return the first task of the shard that is computed, once all are signed."""
         return max(self._tasks.values(), key=lambda task: (_model_bytes(task), task.shard))
 
     @property

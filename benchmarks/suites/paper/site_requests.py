@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from harness.layouts import Layout
     from suites.paper.store import LinkingStore
 
-_MODELS = ("resnet18", "resnet18x5", "vgg16")
+_MODELS = ("resnet18", "vgg16")
 """Those with published rounds whose file fits one PUT."""
 _KEY = "site/update.safetensors"
 
@@ -47,11 +47,14 @@ def count(store: LinkingStore, layout: Layout, folder: Path) -> dict[str, dict[s
 def _transfer(store: LinkingStore, file: Path, part_bytes: int, piece_bytes: int) -> dict[str, int]:
     server = store.server
     keys = (server.access_key, server.secret_key)
-    access = Store(server.endpoint, BUCKET, *keys, ca_file=str(store.ca_file))
+    # A site never downloads its own update, which a store that had found it missing would probe.
+    sender, receiver = (
+        Store(server.endpoint, BUCKET, *keys, ca_file=str(store.ca_file)) for _ in range(2)
+    )
     copy = file.with_name("model.safetensors")
     before = store.traffic(BUCKET)
-    upload(file, access, _KEY, part_bytes=part_bytes, owns_key=True)
-    download(access, _KEY, copy, piece_bytes=piece_bytes)
+    upload(file, sender, _KEY, part_bytes=part_bytes, owns_key=True)
+    download(receiver, _KEY, copy, piece_bytes=piece_bytes)
     traffic = store.traffic(BUCKET).since(before)
     copy.unlink()
     store.remove(_KEY)

@@ -1,10 +1,8 @@
-"""Compare today's estimates and recommendations with the stored rounds of the paper's table."""
+"""Compare today's estimates with the stored rounds of the paper's table."""
 
 import pytest
 from analysis import estimates, table_rows
-from analysis.table_cells import OURS
-from harness.results import CALIBRATION_RESULTS, DIRECTORY, TABLE_RESULTS, read_json
-from reporting.formatting import processor
+from harness.results import TABLE_RESULTS, read_json
 
 from gradsharding._coordinator.planning.sizing.cheapest import CPU_TO_COMPARE, CPU_TO_SORT
 
@@ -14,45 +12,16 @@ def table():
     return table_rows.models(read_json(TABLE_RESULTS))
 
 
-def time_tolerance(planned):
-    """The longest round is a known overestimate of 30.1%."""
-    cell = (planned.layout.name, planned.memory_mib, planned.max_concurrency)
-    return 0.302 if cell == ("synthetic 5 GB", 128, 4) else 0.3
-
-
-def errors(table):
-    """Yield each planned round, and the errors of its cost, functions' time and whole time."""
+def test_estimates_are_close_to_the_measured_rounds(table):
     predictions = estimates.predictions(table)
     for row in predictions:
-        # The latency comes from the other models, so that no round predicts itself.
-        others = [other for other in predictions if other.planned.layout != row.planned.layout]
-        latency = estimates.emulation_latency(others)
-        yield row.planned, row.cost_error, row.function_error, row.time_error_at(latency)
-
-
-def test_estimates_are_close_on_the_processor_that_they_assume(table):
-    (cpu_times,) = read_json(DIRECTORY / "micro/cpu_times.json")
-    calibrated = table_rows.models(read_json(CALIBRATION_RESULTS))
-    (model,) = calibrated.values()
-    assert processor(model.surroundings) == processor(cpu_times["surroundings"])
-    encodings = set()
-    for planned, cost, functions, whole in errors(table | calibrated):
-        if planned.layout != model.layout:
-            continue
-        encodings.add(planned.encoding)
-        cell = (planned.layout.name, planned.encoding, planned.memory_mib)
-        assert abs(cost) <= 0.3, cell
-        assert max(abs(functions), abs(whole)) <= time_tolerance(planned), cell
-    assert encodings == {None, "int8", "int1"}
-
-
-def test_faster_processor_beats_the_estimates_mainly_in_small_functions(table):
-    for planned, *found in errors(table):
-        cell = (planned.layout.name, planned.encoding, planned.memory_mib)
-        # With more memory, a plain round waits for the network and not for the processor.
-        waits_for_processor = planned.memory_mib < 512 or planned.encoding
-        assert min(found) >= -0.3, cell
-        assert max(found) <= (0.75 if waits_for_processor else 0.4), cell
+        planned = row.planned
+        cell = (planned.layout.name, planned.encoding, planned.max_concurrency, planned.memory_mib)
+        assert abs(row.cost_error) <= 0.3, cell
+        # Few small functions wait for the processor, which the estimate assumes to be slower.
+        overestimate = 0.35 if cell[2:] == (16, 256) else 0.3
+        assert -0.3 <= row.time_error <= overestimate, cell
+    assert {row.planned.encoding for row in predictions} == {None, "int8", "int1"}
 
 
 def test_slowdowns_exclude_the_mean_and_count_each_pair():
@@ -72,9 +41,3 @@ def test_sites_are_priced_with_their_parts_on_aws(table):
     assert row.clients_usd == pytest.approx(
         20 * ((parts + 3) * 0.005 + (ranges + small_reads) * 0.0004)
     )
-
-
-def test_table_measures_the_sizes_that_plan_recommends(table):
-    for name, model in table.items():
-        for row in model.of(*OURS):
-            assert model.recommended(row.cell.system, row.cell.limit), (name, row.cell)

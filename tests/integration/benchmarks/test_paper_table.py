@@ -1,32 +1,43 @@
 """Check the comparison with the paper's algorithm: its sweep, its samples and its conclusions."""
 
 import shutil
+import time
 from dataclasses import asdict, replace
 from unittest.mock import Mock
 
 import pytest
 from analysis import table_rows
 from analysis.planned_rounds import PlannedRound
-from analysis.table_cells import IN_TURNS, MODELS, SAMPLE, Cell, RepeatedUpdates, baseline_sizes
+from analysis.table_cells import (
+    DEFAULT,
+    FROM_LAST_UPDATE,
+    IN_TURNS,
+    MODELS,
+    SAMPLE,
+    Cell,
+    Model,
+    RepeatedUpdates,
+    needed_mib,
+)
 from harness import layouts
 from harness.backend import BUCKET, CallCost, critical_path
 from harness.functions import Functions
 from harness.native import Native
-from harness.results import MICRO_RESULTS, read_json, write_json
+from harness.results import MICRO_RESULTS, read_json
 from suites.paper import invited_series, main, site_requests
 from suites.paper.measure import Bench, Measurement
 from suites.paper.sample import SampledPlatform
 from suites.paper.store import parse_requests, running
 from suites.paper.sweep import Sweep
 
-SURROUNDINGS = {"machine": "this", "release": "1.0"}
+SURROUNDINGS = {"machine": "this", "release": "1.0", "limits": "75 MB/s"}
 
 
 @pytest.fixture
 def sweep(tmp_path):
     file = tmp_path / "run.json"
     main.begin(file, SURROUNDINGS, anew=False)
-    return Sweep(Mock(), MODELS["vgg16"], file, SAMPLE, repeats=1)
+    return Sweep(Mock(), MODELS["vgg16"], file)
 
 
 def saved_round(model, cell, seconds, usd, mode=SAMPLE):
@@ -46,69 +57,47 @@ def test_composed_time_adds_the_slowest_function_of_each_level():
 
 
 @pytest.mark.parametrize(
-    ("model", "shards", "sizes"),
-    [
-        ("vgg16", 128, [128, 256, 512, 1024, 1769]),
-        ("vgg16", 4, [481, 1024, 1769]),
-        ("5gb", 16, [1056, 1769]),
-        ("gpt2-large", 1, [8955]),
-        ("5gb", 1, []),
-    ],
+    ("model", "shards", "mib"), [("vgg16", 128, 128), ("vgg16", 4, 481), ("gpt2-large", 1, 8955)]
 )
-def test_baseline_is_offered_the_sizes_that_hold_three_shards(model, shards, sizes):
-    assert baseline_sizes(MODELS[model].layout, shards) == sizes
+def test_baseline_needs_memory_for_three_shards(model, shards, mib):
+    assert needed_mib(MODELS[model].layout, shards) == mib
 
 
-def test_sweep_stops_at_the_recommended_size_of_a_baseline(sweep):
-    seconds = {128: 40, 256: 20, 512: 10.9, 1769: 10}
-    sweep.bench.run.side_effect = lambda cell, _mode: Measurement(seconds[cell.memory_mib])
-    sweep.measure("paper", [128], ())
-    model = table_rows.models({"vgg16": read_json(sweep.file)})["vgg16"]
-    assert [row.cell.memory_mib for row in model.rows] == list(seconds)
-    assert model.recommended("paper", 128).cell.memory_mib == 512
-
-
-def test_sweep_gives_each_side_the_others_advantages(sweep):
+@pytest.mark.parametrize("name", MODELS)
+def test_sweep_measures_every_published_setting(sweep, name):
     sweep.bench.run.return_value = Measurement(1)
-    sweep = replace(sweep, model=MODELS["resnet18"])
-    for system in ("ours", "paper"):
-        sweep.measure(system, (), ())
-    model = table_rows.models({"resnet18": read_json(sweep.file)})["resnet18"]
-    assert model.at("ours", 16, 256)
-    assert model.at("ours", 16, 1769)
-    assert {1, 64} <= set(model.limits("paper"))
+    listed = MODELS[name]
+    replace(sweep, model=listed).measure_published()
+    model = table_rows.models({name: read_json(sweep.file)})[name]
+    near = {Cell("paper", *setting) for setting in listed.near_our_cost}
+    assert {row.cell for row in model.rows} >= {*near, *listed.others, *listed.on_aws}
+    assert len(model.from_last_update.times) == 3
 
 
-def test_interrupted_run_resumes_with_the_missing_cell(sweep):
+def test_interrupted_run_resumes_with_the_missing_round(sweep):
     sweep.bench.run.side_effect = [Measurement(1), KeyboardInterrupt, Measurement(2)]
     with pytest.raises(KeyboardInterrupt):
-        sweep.measure("ours", [4, 8], [256])
-    sweep.measure("ours", [4, 8], [256])
-    rounds = read_json(sweep.file)["rounds"]
-    assert [(saved["limit"], saved["seconds"]) for saved in rounds] == [(4, 1), (8, 2)]
+        sweep.measure(DEFAULT, rounds=2)
+    sweep.measure(DEFAULT, rounds=2)
+    assert [saved["seconds"] for saved in read_json(sweep.file)["rounds"]] == [1, 2]
 
 
 @pytest.mark.parametrize("key", SURROUNDINGS)
-def test_run_does_not_mix_machines_or_releases(sweep, key):
-    with pytest.raises(SystemExit, match=f"another {key}"):
+def test_run_does_not_mix_machines_releases_or_limits(sweep, key):
+    with pytest.raises(SystemExit, match=f"other {key!r}"):
         main.begin(sweep.file, SURROUNDINGS | {key: "other"}, anew=False)
 
 
 def test_memory_that_lambda_lacks_is_rejected(capsys):
     with pytest.raises(SystemExit):
-        main.parse(["5gb", "--memory", "64"])
+        main.parse(["5gb", "--system", "ours", "--memory", "64"])
     assert "--memory is 64" in capsys.readouterr().err
 
 
-def test_run_that_lacks_a_published_system_is_not_published(sweep, tmp_path):
-    published = {"vgg16": {"rounds": [{"system": "lifl"}]}}
-    results = tmp_path / "table.json"
-    write_json(results, published)
-    sweep.bench.run.return_value = Measurement(1)
-    sweep.measure("ours", [4], [256])
-    with pytest.raises(SystemExit, match="--systems lifl paper,"):
-        main.publish("vgg16", sweep.file, results)
-    assert read_json(results) == published
+def test_published_table_has_one_release_and_machine():
+    runs = read_json(main.TABLE_RESULTS).values()
+    setups = {(run["surroundings"]["release"], run["surroundings"]["machine"]) for run in runs}
+    assert len(setups) == 1
 
 
 def test_default_transfers_have_one_price_in_all_tables():
@@ -118,23 +107,6 @@ def test_default_transfers_have_one_price_in_all_tables():
         row = table[name].cheapest("ours")
         as_counted = table_rows.with_counted_requests(row, counted["default"])
         assert as_counted.total_usd == pytest.approx(row.total_usd)
-
-
-@pytest.mark.parametrize(
-    ("system", "release", "added"),
-    [
-        ("ours", "0.8.0", 81),
-        ("ours-int8", "0.8.0", 85),
-        ("ours", "0.12.0", 0),
-        ("paper", "0.8.0", 0),
-    ],
-)
-def test_old_round_is_charged_the_reads_that_minio_counts_today(system, release, added):
-    cell = Cell(system, 4, 256)
-    saved = {**cell._asdict(), "mode": SAMPLE, **asdict(Measurement(1, gets=100))}
-    run = {"surroundings": {"release": release}, "rounds": [saved]}
-    (row,) = table_rows.models({"resnet18": run})["resnet18"].rows
-    assert row.usd == pytest.approx((100 + added) * 0.0004)
 
 
 def test_counted_requests_replace_only_the_clients_cost():
@@ -182,9 +154,10 @@ def test_headline_repeats_the_setting_that_is_best_after_its_repeats(sweep):
     lucky, steady = Cell("paper", 2, 900), Cell("paper", 3, 640)
     seconds = {lucky: iter([5, 30, 30]), steady: iter([10] * 3)}
     sweep.bench.run.side_effect = lambda cell, _mode: Measurement(
-        next(seconds[cell]) if cell in seconds else 1
+        next(seconds[cell]) if cell in seconds else 1, puts=1000 * (cell in sweep.model.on_aws)
     )
-    sweep.measure_at_equal_cost([lucky[1:], steady[1:]])
+    listed = Model(sweep.model.layout, near_our_cost=(lucky[1:], steady[1:]), others=())
+    replace(sweep, model=listed).measure_published()
     model = table_rows.models({"vgg16": read_json(sweep.file)})["vgg16"]
     assert model.rival.cell == steady
     assert len(model.rival.times) == len(model.default.times) == 3
@@ -192,21 +165,11 @@ def test_headline_repeats_the_setting_that_is_best_after_its_repeats(sweep):
 
 @pytest.mark.parametrize("name", ["resnet18", "vgg16", "gpt2-large", "5gb"])
 def test_headline_has_three_rounds_of_a_default_that_lambda_would_not_slice(name):
-    model = table_rows.models(read_json(main.EQUAL_COST_RESULTS))[name]
+    model = table_rows.models(read_json(main.TABLE_RESULTS))[name]
     assert min(len(model.default.times), len(model.rival.times)) >= 3
     planned = PlannedRound(model.layout, 20)
     assert planned.shards == model.default.functions
     assert "slices" not in planned._estimate
-
-
-def test_crossover_lies_between_the_models_on_either_side():
-    ours = Cell("ours", 4, 256)
-    tree = Cell("lambda-fl", 1, 1769)
-    small = analyzed("resnet18", (ours, 1, 4), (tree, 1, 2))
-    large = analyzed("vgg16", (ours, 1, 4), (tree, 1, 8))
-    middle = (small.layout.size * large.layout.size) ** 0.5
-    assert table_rows.crossover_bytes([small, large], "ours") == pytest.approx(middle)
-    assert table_rows.crossover_bytes([large, large], "ours") is None
 
 
 def test_requests_are_counted_by_price_class():
@@ -268,6 +231,22 @@ def test_our_sample_counts_the_coordinator_and_every_shard(bench):
     assert sampled.seconds > sampled.function_seconds
     assert sampled.billed_seconds == pytest.approx(2 * sampled.function_seconds, rel=0.01)
     assert (sampled.gets, sampled.puts) == pytest.approx((whole.gets, whole.puts), abs=3)
+
+
+def test_waiting_round_is_timed_from_its_last_update(bench, store, monkeypatch):
+    cell = Cell("ours", 2, 1769)
+    bench.run(cell, SAMPLE)  # This stores the updates, so that only the last is linked again.
+    link, arrivals = store.link, []
+
+    def arrive_late(*keys):
+        time.sleep(5)
+        arrivals.append(time.monotonic())
+        link(*keys)
+
+    monkeypatch.setattr(store, "link", arrive_late)
+    measured = bench.run(cell, FROM_LAST_UPDATE)
+    (arrived,) = arrivals
+    assert measured.function_seconds < measured.seconds < time.monotonic() - arrived
 
 
 @pytest.mark.parametrize("is_waiting", [False, True])

@@ -76,11 +76,7 @@ def test_pages_render_every_planned_trial(context):
         ]
 
     main = results(plan(False, ("flower", "nvflare")))
-    values = {
-        **context,
-        "speed": comparison.tables(main, SPEED),
-        "cost": comparison.tables(main, COST),
-    }
+    values = {**context, "speed": comparison.tables(main, SPEED)}
     texts = {**pages.render_pages(values), "README.md": pages.render("_readme.md", **values)}
     assert [name for name, text in texts.items() if formatting.MISSING in text] == []
     for phrase in ("M=4 warm", "BF16 decoder"):
