@@ -238,12 +238,12 @@ def test_waiting_round_is_timed_from_its_last_update(bench, store, monkeypatch):
     bench.run(cell, SAMPLE)  # This stores the updates, so that only the last is linked again.
     link, arrivals = store.link, []
 
-    def arrive_late(*keys):
+    def arrive_late(_store, *keys):
         time.sleep(5)
         arrivals.append(time.monotonic())
         link(*keys)
 
-    monkeypatch.setattr(store, "link", arrive_late)
+    monkeypatch.setattr(type(store), "link", arrive_late)
     measured = bench.run(cell, FROM_LAST_UPDATE)
     (arrived,) = arrivals
     assert measured.function_seconds < measured.seconds < time.monotonic() - arrived
