@@ -112,4 +112,4 @@ def begin(file: Path, surroundings: Mapping[str, str], *, anew: bool) -> None:
     saved = read_json(file)["surroundings"]
     for key in ("machine", "release", "limits"):
         if saved[key] != surroundings[key]:
-            raise SystemExit(f"{file} has rounds with other {key!r}. Restart with --anew.")
+            raise SystemExit(f"{file} has a different value of {key!r}. Restart with --anew.")

@@ -84,7 +84,7 @@ def test_interrupted_run_resumes_with_the_missing_round(sweep):
 
 @pytest.mark.parametrize("key", SURROUNDINGS)
 def test_run_does_not_mix_machines_releases_or_limits(sweep, key):
-    with pytest.raises(SystemExit, match=f"other {key!r}"):
+    with pytest.raises(SystemExit, match=f"different value of {key!r}"):
         main.begin(sweep.file, SURROUNDINGS | {key: "other"}, anew=False)
 
 
