@@ -74,34 +74,35 @@ def test_initially_unreachable_store_fails_immediately(store, bucket):
     assert clock.slept == []
 
 
-def test_next_step_waits_for_cancelled_reconciliation(store, bucket):
+def test_next_step_waits_for_cancelled_reconciliation(bucket):
     """Two threads in one Round would corrupt its state."""
     fill(bucket)
     gate, reached, inside = threading.Event(), threading.Event(), []
+    round_ = make_round(bucket)
+    reconcile = round_.reconcile
 
-    def before(op, key):
-        if threading.current_thread().name == "pass":
-            inside.append(threading.current_thread())
+    def gated(calls, intent):
+        inside.append(intent)
         reached.set()
         assert gate.wait(30)
+        return reconcile(calls, intent)
 
     async def scenario():
-        store.before = before
-        driver = RoundDriver(make_round(bucket), InlinePlatform(bucket.origin))
+        round_.reconcile = gated
+        driver = RoundDriver(round_, InlinePlatform(bucket.origin))
         first = asyncio.ensure_future(driver.step(Intent.RUN))
         await asyncio.to_thread(reached.wait, 30)
         first.cancel()
         with pytest.raises(asyncio.CancelledError):
             await first
         assert driver.is_reconciling
-        # A running round would overlap its reads, in threads with another name.
         second = asyncio.ensure_future(driver.step(Intent.SUSPEND))
         for _ in range(20):
             await asyncio.sleep(0)
-        assert len(set(inside)) == 1, "the second pass has not begun"
+        assert inside == [Intent.RUN], "the second pass has not begun"
         gate.set()
         step, _ = await second
-        assert len(set(inside)) == 2
+        assert inside == [Intent.RUN, Intent.SUSPEND]
         await driver.stop()
         return step
 
