@@ -23,7 +23,7 @@ from analysis.table_cells import (
     Cell,
     RepeatedUpdates,
 )
-from analysis.table_rows import at_equal_cost, rows_of
+from analysis.table_rows import rows_of
 from harness import layouts
 from harness.arguments import parser_for
 from harness.functions import MB_PER_PROCESSOR, Functions
@@ -50,13 +50,19 @@ class Case(NamedTuple):
     limit: int = DEFAULT_LIMIT
     memory_mib: int = DEFAULT_MIB
     near_our_cost: tuple[tuple[int, int], ...] = ()
-    """The functions and MiB with which the paper's algorithm comes closest to the slices' cost."""
+    """The functions and MiB with which the paper's algorithm comes closest to the slices' cost.
+
+    A case that has them measures only these.
+    """
 
 
 CASES = {
     "resnet18-200": Case(layouts.resnet18(), 200),
     "resnet18-200-512": Case(layouts.resnet18(), 200, memory_mib=512),
-    "resnet18-1000": Case(layouts.resnet18(), 1000, near_our_cost=((8, 768), (9, 448), (10, 320))),
+    "resnet18-1000": Case(layouts.resnet18(), 1000),
+    "resnet18-1000-rival": Case(
+        layouts.resnet18(), 1000, near_our_cost=((8, 768), (9, 640), (10, 320))
+    ),
     "4mb-200": Case(layouts.small(1_000_000), 200, limit=16),
     "4mb-200-1024": Case(layouts.small(1_000_000), 200, limit=16, memory_mib=1024),
 }
@@ -64,6 +70,8 @@ CASES = {
 
 def measure(bench: Bench, case: Case) -> dict[str, Any]:
     """Measure each kind of round. Costs are those of 1,000 rounds, with the sites' requests."""
+    if case.near_our_cost:
+        return _described(_rival(bench, case))
     ours = Cell("ours", case.limit, case.memory_mib)
     whole = _row(case, _rounds(ours, partial(bench.run, ours, SAMPLE)))
     sliced = _row(case, _rounds(ours, partial(bench.run_sliced, ours)))
@@ -71,23 +79,20 @@ def measure(bench: Bench, case: Case) -> dict[str, Any]:
     wide = Cell("paper", sliced.functions, MB_PER_PROCESSOR)
     paper = _row(case, _rounds(wide, partial(bench.run, wide, SAMPLE)))
     server_seconds = case.updates * case.layout.size / SERVER_BYTES_PER_SECOND
-    found = {
+    return {
         "whole": _described(whole),
         "sliced": _described(sliced),
-        "paper": [_described(paper)],
+        "paper": _described(paper),
         "seconds_from_last_update": waiting.seconds,
         "share_of_server": sliced.seconds / server_seconds,
     }
-    if case.near_our_cost:
-        found["rival"] = _described(_rival(bench, case, sliced))
-    return found
 
 
-def _rival(bench: Bench, case: Case, ours: Row) -> Row:
-    """Try the settings near our cost once each, and repeat the best."""
+def _rival(bench: Bench, case: Case) -> Row:
+    """Try the settings near our cost once each, and repeat the fastest."""
     cells = [Cell("paper", *setting) for setting in case.near_our_cost]
     tried = {cell: _rounds(cell, partial(bench.run, cell, SAMPLE), 1) for cell in cells}
-    best = at_equal_cost([_row(case, rounds) for rounds in tried.values()], ours).cell
+    best = min(cells, key=lambda cell: _row(case, tried[cell]).seconds)
     repeats = _rounds(best, partial(bench.run, best, SAMPLE), HEADLINE_ROUNDS - 1)
     return _row(case, tried[best] + repeats)
 

@@ -100,6 +100,7 @@ def test_estimate_promises_little_more_than_the_functions_deliver(case, size, up
     sliced = run["results"]["sliced"]["function_seconds"]
     whole = run["results"]["whole"]["function_seconds"]
     assert 0.8 * sliced / whole < share < 0.5
+    assert estimate["seconds"] == pytest.approx(run["results"]["seconds_from_last_update"], rel=0.3)
 
 
 def test_only_elementwise_rounds_of_plain_updates_may_be_sliced():
