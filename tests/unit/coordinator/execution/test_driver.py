@@ -3,7 +3,6 @@
 import asyncio
 import threading
 from dataclasses import replace
-from unittest.mock import Mock
 
 import pytest
 from support.inline_platform import InlinePlatform
@@ -13,7 +12,6 @@ from support.sleep_clock import Clock
 from gradsharding._coordinator.execution.driver import RoundDriver
 from gradsharding._coordinator.execution.store_retries import STORE_TRIES
 from gradsharding._coordinator.rounds.state.step import Intent, RoundPhase
-from gradsharding._shared.threads import in_thread
 from gradsharding.errors import StoreRefused, StoreUnreachable
 
 
@@ -76,14 +74,12 @@ def test_initially_unreachable_store_fails_immediately(store, bucket):
     assert clock.slept == []
 
 
-def test_next_step_waits_for_cancelled_reconciliation(bucket, monkeypatch):
+def test_next_step_waits_for_cancelled_reconciliation(bucket):
     """Two threads in one Round would corrupt its state."""
     fill(bucket)
     gate, reached, inside = threading.Event(), threading.Event(), []
     round_ = make_round(bucket)
     reconcile = round_.reconcile
-    started = Mock(wraps=in_thread)
-    monkeypatch.setattr("gradsharding._coordinator.execution.driver.in_thread", started)
 
     def gated(calls, intent):
         inside.append(intent)
@@ -100,10 +96,11 @@ def test_next_step_waits_for_cancelled_reconciliation(bucket, monkeypatch):
         with pytest.raises(asyncio.CancelledError):
             await first
         assert driver.is_reconciling
+        threads = set(threading.enumerate())
         second = asyncio.ensure_future(driver.step(Intent.SUSPEND))
         for _ in range(20):
             await asyncio.sleep(0)
-        assert started.call_count == 1, "the second pass has not begun"
+        assert set(threading.enumerate()) <= threads, "the second pass has not begun"
         gate.set()
         step, _ = await second
         assert inside == [Intent.RUN, Intent.SUSPEND]
