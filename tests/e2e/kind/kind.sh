@@ -301,7 +301,7 @@ abandon_knative() {
   local version
   version=$(kubectl get nodes -o 'jsonpath={.items[0].status.nodeInfo.kubeletVersion}') || version="an unknown version"
   log "Knative's pods have not started. Knative 1.24 needs Kubernetes 1.35 or later, and this cluster has $version."
-  log "to replace an older kind cluster, run \`$0 down\`, unset E2E_KIND_IMAGE, and run \`make kind\`."
+  log "to replace an older kind cluster, run \`$0 down\`, which also deletes its stored models, unset E2E_KIND_IMAGE, and run \`make kind\`."
   exit 1
 }
 

@@ -108,8 +108,8 @@ def content_warnings(
             "weights, the result is wrong: have all clients save the same kind. If they hold "
             "deltas, set spec.updates.content to Deltas",
             members=map(name_of, unmarked),
-            own_message="this site's unmarked update is averaged with deltas. If it holds weights, "
-            "the result is wrong: save it with as_delta",
+            own_message="this site's update lacks the metadata key gradsharding.content, and is "
+            "averaged with deltas. If it holds weights, the result is wrong: save it with as_delta",
         )
 
 
