@@ -23,7 +23,7 @@ TEMPLATE = """\
 ## Checks of a site's path
 
 For a series, `doctor` also [tries the address that sites use](stores.md#doctor).
-A check with an "Otherwise" is optional.
+A check is optional if its "Otherwise" says what happens without it.
 
 {site}"""
 

@@ -136,8 +136,8 @@ Buffers = Annotated[
         metavar="PATTERN",
         help="Tensors that hold statistics, such as '*.variance'. They bypass "
         "compression, a server optimizer and your own method. Usual names such as running_var "
-        "always count. So do the buffers that the model's file lists, unless you pass 'none'. "
-        "Repeatable.",
+        "are always included. So are the buffers that the model's file lists, unless you pass "
+        "'none'. Repeatable.",
         rich_help_panel=AGGREGATION,
     ),
 ]

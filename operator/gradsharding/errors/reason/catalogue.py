@@ -118,7 +118,7 @@ class Reason(StrEnum):
     NO_SCORES = "NoScores", series(
         "False", "A series with `rounds: 0` only scores its model, and no valid score arrived in "
         "time.",
-        "Let the sites score it: the series then succeeds within 30 minutes.")
+        "Let the sites score it: the series succeeds at most 30 minutes later.")
 
     AWAITING_SERIES = "AwaitingSeries", blocked(
         "The series that owns the round is missing, as after a partial restore.",
